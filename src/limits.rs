@@ -61,8 +61,6 @@ pub(crate) const HTTP_LINGER: usize = 32 * 1_024 * 1_024;
 /// The time limit for discarding a rejected body.
 pub(crate) const HTTP_LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the application may take to handle one inbound event that is delivered over HTTP.
-pub(crate) const POST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long shutdown waits for HTTP deliveries in progress.
 pub(crate) const POST_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 

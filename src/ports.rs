@@ -16,7 +16,7 @@ use outboxd_admin::erase::related::{References, RelatedRows};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::rate_limiter::SharedRateLimiter;
 use outboxd_event::{AggregateKey, Millis, Seq};
-use outboxd_inbox::rules::start::Progress;
+use outboxd_inbox::rules::start::{Progress, Recorded};
 use outboxd_inbox::store::replay::{Interruption, Replay};
 use outboxd_inbox::types::{AckAction, Backlog};
 use outboxd_relay::publisher::batch_tuner::Tuning;
@@ -264,10 +264,10 @@ pub enum SinkError {
 
 /// The inbox, as seen by a [`MessageSource`].
 pub trait DeliverySink: Send + Sync + 'static {
-    /// Returns the recorded position of the consumer. On error, report the message and try again.
-    fn position(&self) -> BoxFuture<'static, Result<Option<Progress>, SinkError>>;
+    /// Returns what the database knows about the inbox's position. On error, report the message and try again.
+    fn position(&self) -> BoxFuture<'static, Result<Recorded, SinkError>>;
 
-    /// Records the position for a new consumer, or for a stream that was re-created or restored.
+    /// Records the position for a new or renamed consumer, or for a stream that was re-created or restored.
     fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), SinkError>>;
 
     /// Returns the replay that is in progress.

@@ -4,11 +4,12 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, KeyChange, ReloadPlan};
-use crate::daemon::restore_gate::{RestoreGate, TenantLink};
+use crate::daemon::gate::{GatedBroker, TenantLink};
 use crate::daemon::settings::broker_settings;
 use crate::daemon::{StartError, duplicate_source, fail};
 use crate::database::DatabaseContext;
@@ -58,9 +59,14 @@ impl BrokerLink {
         Some(self.broker.clone()?)
     }
 
-    /// Returns the broker as the relay of a newly opened database must see it.
-    pub(super) async fn restore_gate(&self, context: &DatabaseContext, config: &Config) -> Option<Arc<RestoreGate>> {
-        Some(Arc::new(RestoreGate::new(self.broker.clone()?, context, config, self.tenant.clone()).await))
+    /// Returns the broker as the relay of a newly opened database must see it, and the task of its gate.
+    pub(super) async fn gated(
+        &self,
+        context: &DatabaseContext,
+        config: &Config,
+        source: &str,
+    ) -> Option<(GatedBroker, BoxFuture<'static, ()>)> {
+        Some(GatedBroker::new(self.broker.clone()?, context, config, source, self.tenant.clone()).await)
     }
 
     /// Watches for another relay with the same source until `stop` is cancelled.

@@ -11,9 +11,9 @@ use tokio::task::JoinSet;
 use crate::config::{Config, Watch};
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::capture::{CaptureTasks, declared, exclusions};
+use crate::daemon::gate::GatedBroker;
 use crate::daemon::inboxes::{self, RunningInboxes};
 use crate::daemon::pause::follow_pause;
-use crate::daemon::restore_gate::RestoreGate;
 use crate::daemon::settings::{durability, publisher_counts, relay_settings, retention_policy};
 use crate::daemon::supervisor::{ActorTree, RootArgs, SettingsUpdate};
 use crate::daemon::{StartError, fail, store_failure};
@@ -80,13 +80,13 @@ impl Database {
         let election = watch::Sender::new(if has_relay { LeaderStatus::TakingOver } else { LeaderStatus::Leader });
         let (inboxes, consumers) = RunningInboxes::new(&config, &source, inboxes, &context, &election);
         let leadership = election.subscribe();
-        let gate = broker.restore_gate(&context, &config).await;
+        let (gate, gate_task) = broker.gated(&context, &config, &source).await.unzip();
         if let (Some(gate), Some(_)) = (&gate, paused) {
             gate.set_paused(true);
         }
         let relay_args = has_relay.then(|| RelayArgs {
             context: context.clone(),
-            broker: gate.clone().map(|gate| gate as Arc<dyn Broker>),
+            broker: gate.clone().map(|gate| Arc::new(gate) as Arc<dyn Broker>),
             endpoints,
             rng: rand::random,
             settings: Arc::new(relay_settings(&config, &source)),
@@ -114,8 +114,8 @@ impl Database {
         if let Some(connection) = connection.clone() {
             database.tasks.spawn(track_relay_connection(connection, database.status.clone()));
         }
-        if let Some(gate) = gate.clone() {
-            database.tasks.spawn(gate.run(database.context.clone(), database.source.clone(), has_relay));
+        if let Some(task) = gate_task {
+            database.tasks.spawn(task);
         }
 
         // A tenant's file can be closed at any time, so inspections start its monitors, and resyncs are left to the
@@ -139,7 +139,7 @@ impl Database {
     }
 
     /// Starts the task that passes each change of the stored pause on to the gate and the actors.
-    fn track_pause(&mut self, paused: Option<Pause>, gate: Option<Arc<RestoreGate>>) {
+    fn track_pause(&mut self, paused: Option<Pause>, gate: Option<GatedBroker>) {
         let reconfigure = self.actors.reconfigure_fn();
         let apply_pause = move |update| {
             if let (Some(gate), SettingsUpdate::Paused(is_paused)) = (&gate, &update) {

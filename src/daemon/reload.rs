@@ -7,12 +7,12 @@
 //! Reloads run one at a time. Signals that arrive during a reload are coalesced into one more, and shutdown does not
 //! wait for a reload in progress.
 
-use crate::config::{self, Config, LoadedConfig, ReloadPlan};
+use crate::config::{self, Config, LoadedConfig, Problems, ReloadPlan};
 use crate::control::{ReloadOutcome, ReloadResult, Services};
 use crate::daemon::database::Database;
 use crate::daemon::settings::http_settings;
 use crate::daemon::start::configure_ingest;
-use crate::daemon::webhooks::WebhookRemoval;
+use crate::daemon::webhooks::{self, WebhookRemoval};
 use crate::daemon::{Daemon, capture, inboxes};
 use crate::http;
 use crate::telemetry::humanize::count;
@@ -23,6 +23,7 @@ use outboxd_capture::external::admin::query_check::{self, Refusal};
 use outboxd_event::Millis;
 use outboxd_inbox::handlers::Handlers;
 use outboxd_inbox::handlers::inboxes::Inboxes;
+use outboxd_relay::webhook::store::renames;
 use outboxd_store::sqlite::error::chain;
 
 /// The reason given for rejecting a reload during shutdown.
@@ -87,14 +88,14 @@ impl<D: Reconfigurable> Daemon<D> {
         self.heartbeat.beat();
         self.notifier.reloading();
         let mut plan = ReloadPlan::default();
-        let previous = webhook_names(&self.loaded.config);
         let known_warnings = self.loaded.warnings.clone();
-        let (result, message) = match self.try_reload(&mut plan).await {
-            Ok(()) if plan.is_empty() => (ReloadOutcome::Unchanged, "nothing changed".into()),
-            Ok(()) => (ReloadOutcome::Ok, format!("{} changed", count(plan.changed.len() as u64, "key"))),
-            Err(why) => (ReloadOutcome::Rejected, why),
+        let (result, message, mut warnings) = match self.try_reload(&mut plan).await {
+            Ok(warnings) if plan.is_empty() => (ReloadOutcome::Unchanged, "nothing changed".into(), warnings),
+            Ok(warnings) => {
+                (ReloadOutcome::Ok, format!("{} changed", count(plan.changed.len() as u64, "key")), warnings)
+            }
+            Err(why) => (ReloadOutcome::Rejected, why, Vec::new()),
         };
-        let mut warnings = self.describe_removed_webhooks(&previous).await;
         if result == ReloadOutcome::Ok {
             warnings.extend(self.broker.describe_differences(&plan.changed));
         }
@@ -122,31 +123,34 @@ impl<D: Reconfigurable> Daemon<D> {
         reloaded
     }
 
-    /// Says what each of the `previous` webhooks that is no longer configured leaves behind.
-    async fn describe_removed_webhooks(&self, previous: &[String]) -> Vec<String> {
-        let config = &self.loaded.config;
-        let current = webhook_names(&self.loaded.config);
-        let removed: Vec<&String> = previous.iter().filter(|name| !current.contains(name)).collect();
+    /// Says what each webhook leaves behind that `config` lacks, unless it is only renamed.
+    async fn describe_removed_webhooks(&self, config: &Config) -> Vec<String> {
+        let has_webhook = |config: &Config, name: &str| config.webhooks.iter().any(|webhook| webhook.name == name);
+        let mut removed = webhooks::settings(&self.loaded.config);
+        removed.retain(|webhook| !has_webhook(config, &webhook.name));
         if removed.is_empty() {
             return Vec::new();
         }
         let counts = self.database.webhook_counts(self.services.clock.now()).await.unwrap_or_default();
-        let describe = |name: &String| {
-            let removal = WebhookRemoval {
-                name,
-                backlog: counts.iter().find(|counts| counts.name == *name).map(|counts| counts.backlog),
-                may_be_renamed: current.iter().any(|name| !previous.contains(name)),
-                has_stream: config.nats.enabled,
-            };
-            removal.to_string()
-        };
-        removed.into_iter().map(describe).collect()
+        let backlog_of = |name: &str| counts.iter().find(|counts| counts.name == name).map(|counts| counts.backlog);
+        let mut added = webhooks::settings(config);
+        added.retain(|webhook| !has_webhook(&self.loaded.config, &webhook.name) && backlog_of(&webhook.name).is_none());
+        let renames = renames::pair(&removed, &added);
+        removed.retain(|webhook| renames.iter().all(|rename| rename.old != webhook.name));
+        let has_new_webhook = added.len() > renames.len();
+        let has_stream = config.nats.enabled;
+        let describe =
+            |name| WebhookRemoval { name, backlog: backlog_of(name), has_new_webhook, has_stream }.to_string();
+        removed.iter().map(|webhook| describe(&webhook.name)).collect()
     }
 
-    /// Attempts the reload. `plan` receives the differences even if they are rejected.
-    async fn try_reload(&mut self, plan: &mut ReloadPlan) -> Result<(), String> {
+    /// Attempts the reload, and returns its warnings. `plan` receives the differences even if they are rejected.
+    async fn try_reload(&mut self, plan: &mut ReloadPlan) -> Result<Vec<String>, String> {
         self.user.check_readable("the configuration", &self.loaded.path)?;
-        let new = config::load(&self.options.load).map_err(|problems| problems.to_string())?;
+        let mut new = config::load(&self.options.load).map_err(|problems| problems.to_string())?;
+        if !new.inbox_errors.is_empty() {
+            return Err(Problems(new.inbox_errors).to_string());
+        }
         let has_file = self.options.load.text.is_none() && !self.loaded.is_without_file();
         if has_file && new.path != self.loaded.path {
             let was = self.loaded.display_path();
@@ -168,12 +172,15 @@ impl<D: Reconfigurable> Daemon<D> {
         if plan.is_empty() {
             // The file may differ in a key that a variable overrides.
             self.loaded.file_digest = new.file_digest;
-            return Ok(());
+            return Ok(Vec::new());
         }
         if plan.affects("http.listen") {
             http::check_listen(&config.http.listen, &self.services).await?;
         }
         let clients = self.webhooks.prepare(config, plan)?;
+        new.config.url_digests = clients.url_digests();
+        let config = &new.config;
+        let warnings = self.describe_removed_webhooks(config).await;
         // This is the last step that can fail. Nothing has changed up to here.
         tokio::select! {
             biased;
@@ -182,7 +189,7 @@ impl<D: Reconfigurable> Daemon<D> {
         }
         self.webhooks.install(clients);
         self.apply_config(new, prepared, plan).await;
-        Ok(())
+        Ok(warnings)
     }
 
     /// Puts the validated configuration into effect.
@@ -202,10 +209,6 @@ impl<D: Reconfigurable> Daemon<D> {
         let _ = self.http_settings.send(http_settings(config));
         self.loaded = new;
     }
-}
-
-fn webhook_names(config: &Config) -> Vec<String> {
-    config.webhooks.iter().map(|webhook| webhook.name.clone()).collect()
 }
 
 /// Rejects a reload because the daemon is stopping, and reports the rejection.

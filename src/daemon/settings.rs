@@ -49,7 +49,7 @@ pub(super) fn relay_settings(config: &Config, source: &str) -> RelaySettings {
         template: relay.template(),
         previous_templates: Vec::new(),
         has_stream: config.nats.enabled,
-        webhooks: config.webhooks.iter().map(|webhook| Arc::new(webhook.settings())).collect(),
+        webhooks: super::webhooks::settings(config),
         format: relay.format,
         ordered: relay.ordering == Ordering::Aggregate,
         block_on_failure: relay.on_failed == OnFailed::Hold,

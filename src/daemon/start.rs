@@ -55,7 +55,11 @@ pub(super) struct Startup {
 }
 
 impl Startup {
-    pub(super) fn new(loaded: LoadedConfig, options: RunOptions, environment: Environment) -> Result<Self, StartError> {
+    pub(super) fn new(
+        mut loaded: LoadedConfig,
+        options: RunOptions,
+        environment: Environment,
+    ) -> Result<Self, StartError> {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let shared_status = SharedStatus::default();
         let metrics = Metrics::new();
@@ -75,8 +79,10 @@ impl Startup {
                 outboxd_store::suggest!(CaptureList)
             );
         }
-        let config = environment.user.with_readable_files(&loaded.config);
+        let mut config = environment.user.with_readable_files(&loaded.config);
         let webhooks = WebhookClients::start(&config, shared_status.clone())?;
+        config.url_digests = webhooks.url_digests();
+        loaded.config.url_digests = webhooks.url_digests();
         let control = mpsc::channel(16);
         Ok(Self {
             loaded,

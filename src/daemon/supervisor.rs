@@ -27,6 +27,7 @@ use outboxd_event::backoff::doubled;
 use outboxd_inbox::handlers::inboxes::Inbox;
 use outboxd_relay::leader::election::LeaderInput;
 use outboxd_relay::publisher::settings::RelaySettings;
+use outboxd_store::suggest;
 
 /// Arguments of the supervisor and its children.
 pub struct RootArgs {
@@ -127,7 +128,13 @@ impl Actor for RootSupervisor {
                 // It does not matter if the caller has stopped waiting.
                 let _ = reply.send(());
             }
-            RootMsg::Reconfigure(update) => state.reconfigure(update),
+            RootMsg::Reconfigure(update) => {
+                let corrected = state.consumer_corrected_by(&update);
+                state.reconfigure(update);
+                if let Some(child) = corrected.filter(|_| !state.quiescing) {
+                    state.start(&myself, child).await?;
+                }
+            }
             RootMsg::Quiesce => state.quiescing = true,
         }
         Ok(())
@@ -176,11 +183,27 @@ impl RootState {
             }
             Child::Consumer(index) => {
                 let Some((args, slot)) = self.args.consumers.get(index).cloned() else { return Ok(()) };
+                if let Some(handler) = args.inbox.unreachable_handler() {
+                    let durable = &args.inbox.settings.durable;
+                    let reason = format!("{handler}; then run `{}`", suggest!(Reload));
+                    tracing::error!(durable, reason, "inbox: applying nothing; its events wait in the stream");
+                    context.shared_status.update_inbox(durable, |status| status.refuse(reason));
+                    return Ok(());
+                }
                 slot.set(Consumer::spawn_linked(None, Consumer, args, supervisor).await?.0)
             }
         };
         self.children.push((child, cell));
         Ok(())
+    }
+
+    /// Returns the consumer that was not started because of its handlers, if the update has new ones for it.
+    fn consumer_corrected_by(&self, update: &SettingsUpdate) -> Option<Child> {
+        let SettingsUpdate::Inbox(inbox) = update else { return None };
+        let mut current = self.args.consumers.iter().map(|(args, _)| &args.inbox);
+        let index = current
+            .position(|old| old.settings.durable == inbox.settings.durable && old.unreachable_handler().is_some());
+        index.map(Child::Consumer)
     }
 
     /// Stores the update before forwarding it. A child that has just crashed misses the message but restarts with the

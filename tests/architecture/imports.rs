@@ -14,12 +14,13 @@ const EVENT_LAYERS: Layers = &[
     ("limits", &[]),
     ("text", &[]),
     ("backoff", &[]),
+    ("derived_id", &[]),
     ("link", &[]),
     ("time", &[]),
     ("headers", &["limits"]),
     ("envelope", &["headers", "limits", "time"]),
     ("rate_limiter", &[]),
-    ("wire", &["envelope", "headers", "time"]),
+    ("wire", &["derived_id", "envelope", "headers", "time"]),
     ("jetstream", &["envelope", "headers", "limits", "text", "time", "wire"]),
     ("inbound", &["envelope", "headers", "jetstream", "limits", "time", "wire"]),
     ("lib", &["envelope", "headers", "limits", "time"]),
@@ -41,13 +42,14 @@ const RELAY_LAYERS: Layers = &[
     ("webhook", &[]),
     ("publisher", &["webhook"]),
     ("leader", &["publisher", "webhook"]),
+    ("refill", &[]),
+    ("gate", &["refill"]),
     ("lib", &[]),
 ];
 
 #[rustfmt::skip]
 const ADMIN_LAYERS: Layers = &[
     ("erase", &[]),
-    ("refill", &["erase"]),
     ("reports", &[]),
     ("maintenance", &["erase"]),
     ("dev", &["maintenance"]),
@@ -124,7 +126,7 @@ const INBOX_STORE_ORDER: Order = &[
     &["columns", "dedupe_table", "position", "quota", "skipped"],
     &["dedupe_records", "durables", "waiting"],
     &["given_up", "messages", "record_summary", "replay"],
-    &["earlier_durables", "given_up_index"],
+    &["given_up_index", "rename"],
 ];
 
 /// External crates that only the listed files and directories may use.

@@ -1,5 +1,7 @@
 //! Tests against a three-server cluster: leader changes under load, and loss of quorum.
 
+mod replicas;
+
 use std::time::{Duration, Instant};
 
 use outboxd_lab::LabError;

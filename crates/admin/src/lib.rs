@@ -4,7 +4,6 @@
 //! |---|---|
 //! | [`reports`] | Read-only statistics and event lists. Start here |
 //! | [`maintenance`] | Checks, migrations, restores, retention and the uninstall |
-//! | [`refill`] | The check for events that a stream has lost |
 //! | [`erase`] | Removing an aggregate's data, and excluded columns |
 //! | [`dev`] | The checks, files and event feed of `outboxd dev` |
 //!
@@ -15,5 +14,4 @@
 pub mod dev;
 pub mod erase;
 pub mod maintenance;
-pub mod refill;
 pub mod reports;

@@ -79,8 +79,13 @@ pub struct InspectCache {
 
 impl InspectCache {
     /// Returns whether the file must be opened to find out if this stream has lost its events.
-    pub fn may_have_lost_events(&self, stream: &ConnectedStream) -> bool {
-        self.last_ack.as_ref().is_some_and(|ack| ack.may_be_lost(stream))
+    pub fn needs_stream_check(&self, stream: &ConnectedStream, now: Millis) -> bool {
+        self.last_ack.as_ref().is_some_and(|ack| ack.needs_check(stream, now))
+    }
+
+    /// Returns whether the file has published events, and a relay would check the stream for them now.
+    pub fn can_be_checked(&self) -> bool {
+        self.last_ack.is_some()
     }
 }
 

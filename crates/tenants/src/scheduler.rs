@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use crate::types::{Condition, FileNotice, FileState, Inspection, Task, TenantName, WithStats};
 use outboxd_event::Millis;
+use outboxd_event::time::Clocks;
 
 mod queues;
 mod slots;
@@ -92,14 +93,6 @@ pub enum SchedulerEffect {
     WakeAt(Millis),
     /// All files are closed, and none will be opened.
     Drained,
-}
-
-/// The time of a step.
-#[derive(Clone, Copy, Debug)]
-pub struct Clocks {
-    pub system: Millis,
-    /// A clock that never jumps and is not negative.
-    pub monotonic: Millis,
 }
 
 /// The scheduler of all tenants.

@@ -14,8 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::config::Config;
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::Destinations;
-use crate::daemon::restore_gate::{ComparedMarker, TenantLink};
-use crate::daemon::stream_loss::LossMemory;
+use crate::daemon::gate::{SharedGateMemory, TenantLink};
 use crate::ports::{
     Clock, ConnectionState, EndpointShare, EndpointTurn, SharedTuning, WebhookEndpoint, WebhookEndpoints,
 };
@@ -26,6 +25,7 @@ use outboxd_event::rate_limiter::SharedRateLimiter;
 use outboxd_relay::webhook::sharing::TurnRequest;
 use outboxd_relay::webhook::state_machine::EndpointMemory;
 use outboxd_relay::webhook::types::{PostResult, WebhookRequest};
+use outboxd_tenants::compared::ComparedMarker;
 use outboxd_tenants::types::{Task, TenantName};
 
 mod dispatcher;
@@ -34,7 +34,7 @@ mod dispatcher;
 #[derive(Clone, Default)]
 pub(super) struct TenantMemory {
     pub(super) marker: ComparedMarker,
-    pub(super) loss: LossMemory,
+    pub(super) gate: SharedGateMemory,
     webhooks: Arc<Mutex<Vec<RememberedWebhook>>>,
     has_asked: Arc<AtomicBool>,
 }
@@ -123,7 +123,7 @@ impl SharedDestinations {
         tenants.channels.push((name.clone(), memory.clone(), channel));
         let link = TenantLink {
             marker: memory.marker.clone(),
-            loss: memory.loss.clone(),
+            memory: memory.gate.clone(),
             rate_limiters: self.rate_limiters.clone(),
             tuning: self.tuning.clone(),
         };

@@ -48,9 +48,14 @@ impl InspectionMemory {
         self.0.lock().cache.has_captures()
     }
 
-    /// See [`InspectCache::may_have_lost_events`].
-    pub(super) fn may_have_lost_events(&self, stream: &ConnectedStream) -> bool {
-        self.0.lock().cache.may_have_lost_events(stream)
+    /// See [`InspectCache::needs_stream_check`].
+    pub(super) fn needs_stream_check(&self, stream: &ConnectedStream, now: Millis) -> bool {
+        self.0.lock().cache.needs_stream_check(stream, now)
+    }
+
+    /// See [`InspectCache::can_be_checked`].
+    pub(super) fn can_be_checked(&self) -> bool {
+        self.0.lock().cache.can_be_checked()
     }
 
     pub(super) fn forget_failure(&self) {

@@ -29,13 +29,14 @@ use crate::telemetry::log_repeats;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_event::Millis;
+use outboxd_event::time::Clocks;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::stamp::FileStamp;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
 use outboxd_tenants::departures::{self, Departure, Departures};
 use outboxd_tenants::inspect::{ConnectedStream, Findings};
-use outboxd_tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
+use outboxd_tenants::scheduler::{CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
 use outboxd_tenants::types::{Condition, FileNotice, FileState, Inspection, TenantName};
 
 /// How long after a failure a file is tried again even if it has not changed. The cause may lie elsewhere, for example
@@ -44,6 +45,9 @@ const FAILURE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// How often the repeat counts of suppressed log lines are flushed.
 const LOG_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often the closed files are searched for those whose provisional acks can be confirmed.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A message to the runner.
 pub(super) enum RunnerMsg {
@@ -91,8 +95,13 @@ struct KnownFile {
 }
 
 impl KnownFile {
-    fn needs_check(&self, stream: &ConnectedStream) -> bool {
-        !self.history.loss.is_checked_on(stream.generation) && self.memory.may_have_lost_events(stream)
+    fn needs_check(&self, stream: &ConnectedStream, now: Millis) -> bool {
+        let gate = &self.history.gate;
+        if gate.is_checked_on(stream.generation) {
+            gate.is_recheck_due(&stream.capabilities) && self.memory.can_be_checked()
+        } else {
+            self.memory.needs_stream_check(stream, now)
+        }
     }
 }
 
@@ -147,6 +156,7 @@ impl Runner {
         let mut connection = self.args.destinations.connection_state().unwrap_or_else(closed);
         connection.mark_changed();
         let mut log_flush = tokio::time::interval(LOG_FLUSH_INTERVAL);
+        let mut rechecks = tokio::time::interval(RECHECK_INTERVAL);
         while !self.is_drained {
             self.args.heartbeat.set_idle();
             let departure_due = self.departures.next_due().map(|at| tokio::time::sleep_until(self.instant(at)));
@@ -161,6 +171,7 @@ impl Runner {
                     self.on_connection(&state);
                 }
                 _ = log_flush.tick() => log_repeats::flush(false),
+                _ = rechecks.tick() => self.inspect_unchecked(),
                 Some(()) = OptionFuture::from(departure_due) => self.report_departures(self.monotonic()),
                 Some(message) = messages.recv() => self.handle(message),
                 Some(()) = OptionFuture::from(self.wake_at.map(tokio::time::sleep_until)) => {
@@ -178,7 +189,7 @@ impl Runner {
             RunnerMsg::Notices(notices) => notices.into_iter().for_each(|notice| self.on_notice(notice)),
             RunnerMsg::Inspected(name, mut findings) => {
                 if let (Some(file), Some(stream)) = (self.files.get(&name), &self.stream)
-                    && file.needs_check(stream)
+                    && file.needs_check(stream, self.args.clock.now())
                 {
                     findings.require_stream_check();
                 }
@@ -228,22 +239,28 @@ impl Runner {
         }
     }
 
-    /// Has the idle tenants inspected again if the stream of a new connection may have lost their events.
     fn on_connection(&mut self, state: &ConnectionState) {
         let ConnectionState::Up { generation, capabilities, .. } = state else { return };
-        if self.stream.as_ref().is_some_and(|stream| stream.generation == *generation) {
-            return;
+        match &mut self.stream {
+            Some(stream) if stream.generation == *generation => stream.capabilities = capabilities.clone(),
+            stream => {
+                *stream = Some(ConnectedStream {
+                    generation: *generation,
+                    capabilities: capabilities.clone(),
+                    initial_seq: capabilities.last_seq,
+                    connected_at: self.args.clock.now(),
+                });
+            }
         }
-        let stream = ConnectedStream {
-            generation: *generation,
-            name: capabilities.stream.clone(),
-            created: capabilities.created.clone(),
-            last_seq: capabilities.last_seq,
-            connected_at: self.args.clock.now(),
-        };
-        let affected = self.files.iter().filter(|(_, file)| file.needs_check(&stream));
+        self.inspect_unchecked();
+    }
+
+    /// Has the idle tenants inspected again if the stream must be checked for their events.
+    fn inspect_unchecked(&mut self) {
+        let Some(stream) = &self.stream else { return };
+        let now = self.args.clock.now();
+        let affected = self.files.iter().filter(|(_, file)| file.needs_check(stream, now));
         let affected = Vec::from_iter(affected.map(|(name, _)| name.clone()));
-        self.stream = Some(stream);
         for name in affected {
             self.on_notice(FileNotice::Listed(name));
         }

@@ -113,7 +113,9 @@ pub(crate) fn up(generation: u64, atomic: bool) -> ConnectionState {
         duplicate_window: Duration::from_secs(120),
         server_version: "2.15.1".into(),
         replicas: 1,
+        replica_shortage: None,
         round_trip: Duration::ZERO,
+        store: Default::default(),
     };
     ConnectionState::Up { generation, capabilities: Arc::new(capabilities), unconfirmed_outage: None }
 }
@@ -158,7 +160,7 @@ impl Broker for FakeBroker {
             Some(_) | None => LookupResult::Missing,
         };
         let results = requests.iter().map(find).collect();
-        Box::pin(async move { Ok(LookupResponse { stream: "EVENTS".into(), results }) })
+        Box::pin(async move { Ok(LookupResponse { stream: "EVENTS".into(), stream_created: "then".into(), results }) })
     }
 
     fn check_stream(&self) {}

@@ -3,16 +3,21 @@
 use std::path::PathBuf;
 
 use async_nats::jetstream::stream::Config;
-use serde_json::Value;
+
+use outboxd_lab::server::unused_port;
 
 use super::*;
-use crate::support::doctor::DoctorReport;
+use crate::support::leaf::{hub_options, start_leaf};
+use crate::support::proxy::Proxy;
 use crate::support::{
-    count_by_status, create_tenants, has_problem, http_get, query_i64, query_string, run, run_expecting, try_run_json,
+    await_eq, await_in, count_by_status, create_tenants, has_problem, query_i64, query_string, run, run_expecting,
 };
 
 const KIND: &str = "stream_lost_events";
-const HEADLINE: &str = "The stream may have lost events";
+
+/// The stream's first sequence, as the last check has recorded it.
+const FIRST_SEQ: &str =
+    "SELECT value ->> '$.provisional.gaps.first_seq' FROM outboxd_meta WHERE key = 'checked_stream'";
 
 const MESSAGES: &str = "blk";
 const INDEX: &str = "db";
@@ -63,45 +68,60 @@ fn lose_end(site: &mut Site) {
     site.publish(1);
 }
 
-fn await_hole(node: &Node) -> Value {
-    await_status(node, "the hole", s(90), |status| status.to_string().contains(HEADLINE))
-}
-
 fn await_end_of_report(node: &Node) {
     await_status(node, "the end of the report", s(60), |status| !status.to_string().contains("lost"));
 }
 
 #[test]
-fn hole_below_a_lost_end_is_reported_until_it_is_repaired() {
-    let mut site = Site::start(World::new(), 20, |node| _ = node.set("http.listen", "127.0.0.1:0"));
+fn hole_is_refilled_before_newer_events_with_or_without_a_lost_end() {
+    let mut site = Site::start(World::new(), 20, |_| ());
     make_hole(&mut site);
-    site.publish(5);
-    assert_eq!(site.stored(), 20 + 20 + 5, "only the end is refilled");
-    let status = await_hole(&site.node);
-    assert!(has_problem(&status, KIND), "{status}");
-    assert_eq!(status["database"]["stream_lost_is_uncertain"], true);
-    DoctorReport::run(&site.node).assert_finding("published events", "warn", "sequence 40", "verify --repair");
-    let (_, metrics) = http_get(&site.node.http_address().expect("an address"), "/metrics");
-    assert!(metrics.lines().any(|line| line.contains(KIND) && line.ends_with(" 1")), "{metrics}");
+    site.commit(5);
+    site.assert_repaired();
 
-    site.world.nats.stop().expect("stop server");
-    site.world.nats.restart().expect("start server");
-    site.publish(1);
-    await_hole(&site.node);
-    site.node.kill().expect("kill daemon");
-    site.node.start().expect("start daemon");
-    await_hole(&site.node);
+    let mut site = Site::start(World::new(), 20, |_| ());
+    let messages = SyncedFile::take(&mut site.world, MESSAGES);
+    site.publish(10);
+    let index = SyncedFile::take(&mut site.world, INDEX);
+    cut_power(&mut site.world, [messages, index]);
+    site.commit(5);
+    site.assert_repaired();
+}
 
-    assert_eq!(try_run_json(&site.node, "verify")["missing"], 20);
-    run_expecting(&site.node, "verify --repair", 3);
-    await_end_of_report(&site.node);
-    await_published(&site.node, site.committed, s(60));
-    run(&site.node, "verify --repair");
-    site.node.stop(s(30)).expect("stop daemon");
-    site.node.start().expect("start daemon");
+/// Starts a site behind a leaf node, whose connection outlasts a restart of the hub.
+fn behind_leaf_node() -> (Site, impl Sized) {
+    let leaf_port = unused_port().expect("a port");
+    let world = World::with_options(hub_options(leaf_port));
+    let link = Proxy::start(leaf_port);
+    let leaf = start_leaf(world.path(), "site", &link);
+    let site = Site::start(world, 20, |node| _ = node.set("nats.urls", vec![leaf.url()]).set("stream.domain", "hub"));
+    (site, (leaf, link))
+}
+
+#[test]
+fn quiet_sender_behind_a_leaf_node_refills_a_hole() {
+    let (mut site, _leaf) = behind_leaf_node();
+    let messages = SyncedFile::take(&mut site.world, MESSAGES);
+    site.publish(10);
+    let index = SyncedFile::take(&mut site.world, INDEX);
+    cut_power(&mut site.world, [messages, index]);
+    site.assert_repaired();
+}
+
+#[test]
+fn purge_behind_a_leaf_node_is_left_to_the_duplicate_window() {
+    let (mut site, _leaf) = behind_leaf_node();
+    purge(&site.world);
+    let refills = || query_i64(&site.node, "SELECT count(*) FROM outboxd_audit WHERE actor = 'outboxd'");
+    await_in("the second attempt", 1.., s(90), refills);
     site.publish(1);
-    assert_eq!(site.stored(), site.committed as u64);
+    assert_eq!(site.stored(), 1);
     assert!(!has_problem(&site.node.status().expect("status"), KIND));
+}
+
+fn purge(world: &World) {
+    let client = world.client();
+    client.block_on(client.stream("EVENTS").expect("read stream").purge()).expect("purge");
 }
 
 #[test]
@@ -115,7 +135,7 @@ fn one_repair_covers_the_hole_and_an_end_that_is_not_refilled() {
 }
 
 #[test]
-fn hole_of_an_idle_tenant_is_reported_after_a_restart_and_the_advice_covers_all_tenants() {
+fn holes_of_idle_tenants_are_refilled_although_the_daemon_has_restarted() {
     let mut world = World::new();
     let mut node = world.node("saas");
     let tenants = create_tenants(&mut node, FLAT, &["acme", "quiet"]);
@@ -138,18 +158,35 @@ fn hole_of_an_idle_tenant_is_reported_after_a_restart_and_the_advice_covers_all_
     let index = SyncedFile::take(&mut world, INDEX);
     commit(&world, 1);
     await_idle(&world, &node, 25);
-    cut_power(&mut world, [messages, index]);
-    await_hole(&node);
-    await_idle(&world, &node, 15);
-
     node.stop(s(30)).expect("stop daemon");
+    cut_power(&mut world, [messages, index]);
     node.start().expect("start daemon");
-    let status = await_hole(&node);
-    let reason = status["tenants"]["worst"][0]["reason"].as_str().expect("a reason");
-    assert!(reason.contains("verify --repair") && !reason.contains("--tenant"), "{reason}");
-    run_expecting(&node, "verify --repair", 3);
-    await_messages(&world, 25);
-    await_end_of_report(&node);
+    await_idle(&world, &node, 25);
+    assert_delivered(&world);
+}
+
+#[test]
+fn idle_tenant_is_opened_to_record_a_purge() {
+    let mut world = World::new();
+    let mut node = world.node("saas");
+    let tenants = create_tenants(&mut node, FLAT, &["acme"]);
+    let mut events = EventGenerator::new("acme", 2);
+    let mut commit = |world: &World, count| {
+        tenants.application("acme", &world.expected).expect("open").commit(&events.take(count)).expect("commit");
+    };
+    commit(&world, 5);
+    node.start().expect("start daemon");
+    await_messages(&world, 5);
+    await_status(&node, "a closed file", s(60), |status| status["tenants"]["idle"] == 1);
+    purge(&world);
+    let file = rusqlite::Connection::open(tenants.path("acme")).expect("open");
+    await_eq("the check", Some(6), s(90), || file.query_row(FIRST_SEQ, [], |row| row.get::<_, i64>(0)).ok());
+    world.nats.stop().expect("stop server");
+    world.nats.restart().expect("start server");
+    commit(&world, 1);
+    let pending = "SELECT count(*) FROM outbox_events WHERE status = 'pending'";
+    await_eq("the new event", Some(0), s(60), || file.query_row(pending, [], |row| row.get::<_, i64>(0)).ok());
+    assert_eq!(world.client().count("EVENTS").expect("count messages"), 1);
 }
 
 #[test]
@@ -164,9 +201,12 @@ fn messages_that_were_removed_below_a_lost_end_are_no_hole() {
             client.publish(&message.subject, headers, b"{}").expect("publish");
         }
     }
-    let purge = |site: &Site| {
-        let client = site.world.client();
-        client.block_on(client.stream("EVENTS").expect("read stream").purge()).expect("purge");
+    let purge_and_check = |site: &Site| {
+        purge(&site.world);
+        // The daemon would check by itself within 30 seconds.
+        run(&site.node, "pause");
+        run(&site.node, "resume");
+        await_eq("the check", 6, s(60), || query_i64(&site.node, FIRST_SEQ));
     };
     let erase = |site: &Site| {
         let aggregate =
@@ -174,7 +214,7 @@ fn messages_that_were_removed_below_a_lost_end_are_no_hole() {
         run(&site.node, &format!("erase --aggregate {aggregate} --reason test --yes"));
     };
     let cases: [(&str, Configure, Remove); 4] = [
-        ("purge", |_| (), purge),
+        ("purge", |_| (), purge_and_check),
         ("erase", |_| (), erase),
         ("per-subject limit", |config| config.max_messages_per_subject = 1, |site| displace(site, &[])),
         ("rollup", |config| config.allow_rollup = true, |site| displace(site, &[("Nats-Rollup", "sub")])),

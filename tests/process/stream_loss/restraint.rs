@@ -6,7 +6,7 @@ use outboxd_lab::nats_client::StoredMessage;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::support::{create_tenants, execute, run};
+use crate::support::{await_eq, create_tenants, execute, run};
 
 const HEADER: &str = "Outboxd-First-Stored";
 
@@ -89,6 +89,15 @@ fn idle_tenant_is_opened_only_if_the_stream_has_lost_its_events() {
         await_messages(world, 6);
         await_status(node, "a closed file", s(60), |status| status["tenants"]["idle"] == 1);
     };
+    await_idle(&world, &node);
+    // The daemon opens the file once more, to confirm acks that are old enough.
+    node.stop(s(30)).expect("stop daemon");
+    let file = application::open(&tenants.path("acme")).expect("open database");
+    file.execute("UPDATE outbox_events SET published_at = datetime(published_at, '-6 minutes')", []).expect("age acks");
+    node.start().expect("start daemon");
+    let confirmed = "SELECT value ->> '$.provisional.confirmed_seq' FROM outboxd_meta WHERE key = 'checked_stream'";
+    await_eq("the confirmation", Some(6), s(60), || file.query_row(confirmed, [], |row| row.get::<_, i64>(0)).ok());
+    drop(file);
     await_idle(&world, &node);
     let takeovers = || {
         let conn = application::open(&tenants.path("acme")).expect("open database");

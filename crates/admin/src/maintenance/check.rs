@@ -320,8 +320,8 @@ const WEBHOOK_CHECKS: &[RowCheck] = &[
         check: "webhook queues",
         level: Level::Fail,
         // With min(), SQLite takes the other columns from the row that has the minimum.
-        sql: "SELECT count(*) FROM (SELECT min(seq), state, due_at FROM outboxd_webhook_deliveries WHERE blocks = 1
-            GROUP BY webhook, aggregate_type, aggregate_id) WHERE state = 'pending' AND due_at IS NULL",
+        sql: "SELECT count(*) FROM (SELECT 1 FROM outboxd_webhook_deliveries WHERE blocks = 1
+            GROUP BY webhook, aggregate_type, aggregate_id HAVING min(state = 'pending' AND due_at IS NULL))",
         description: "aggregates are stuck at a webhook, because their next delivery has no due time",
         fix: || {
             "stop the daemon, then: UPDATE outboxd_webhook_deliveries SET due_at = 0 WHERE state = 'pending' AND \

@@ -8,6 +8,7 @@
 //! - An event is deleted only if outboxd has marked it as published, which its stream sequence or
 //!   [`SUMMARY_MARKER`](webhooks::SUMMARY_MARKER) shows.
 //! - An event is kept until every webhook is done with it, including webhooks that are no longer configured.
+//! - An event is kept while its ack is provisional, or while it is reported as lost. See [`OnlyCopies`].
 //! - A row that another table references is kept.
 //! - A row of `processed_events` is deleted only if an inbox has written it, and not during a replay.
 //!   See `own_records`.
@@ -42,6 +43,7 @@ use outboxd_event::Millis;
 use outboxd_relay::webhook::store::outcomes;
 use outboxd_store::outbox::audit;
 use outboxd_store::outbox::lost_locations;
+use outboxd_store::outbox::only_copies::OnlyCopies;
 use outboxd_store::outbox::rows::timestamp;
 use outboxd_store::schema::{meta, webhooks};
 use outboxd_store::sqlite::connection::{self, Synchronous};
@@ -250,6 +252,8 @@ pub fn find_expired(
             return Ok(found);
         }
     }
+    let only_copies = if class == RetentionClass::Published { OnlyCopies::read(conn)? } else { OnlyCopies::default() };
+    let before = only_copies.limit_expiry(conn, before)?;
     let mut rows = statement.query((found.cursor, limit as i64)).step(STEP)?;
     while let Some(row) = rows.next().step(STEP)? {
         seen += 1;
@@ -261,7 +265,11 @@ pub fn find_expired(
             if !is_new {
                 found.kept.push(found.cursor);
             }
-        } else if is_deletable && timestamp(row, 1).step(STEP)?.is_some_and(|at| at < before) {
+        } else if is_deletable
+            && let Some(at) = timestamp(row, 1).step(STEP)?
+            && at < before
+            && !only_copies.is_lost(conn, found.cursor, at)?
+        {
             found.ids.push(found.cursor);
         }
         has_new |= is_new;

@@ -1,14 +1,17 @@
 //! Read-only database diagnostics for `doctor`: counts, WAL usage, growth and the newest event.
 
+use std::collections::HashMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use rusqlite::Connection;
 
 use crate::reports::statistics::{self, ApplicationFile, Counts, FileSizes};
 use outboxd_capture as capture;
 use outboxd_event::{Millis, Seq, time};
-use outboxd_inbox::rules::start::Progress;
-use outboxd_inbox::store::position;
+use outboxd_inbox::apply::session;
+use outboxd_inbox::handlers::inboxes::Inbox;
+use outboxd_inbox::rules::start::Recorded;
 use outboxd_store::outbox::reconcile;
 use outboxd_store::outbox::replay::{self, OutboxRecord};
 use outboxd_store::schema::dependents;
@@ -31,8 +34,8 @@ pub struct DatabaseDiagnostics {
     pub newest: Option<OutboxRecord>,
     /// Whether the database has no application tables, which suggests that the business data is in another file.
     pub has_only_our_tables: bool,
-    /// The position of each requested durable consumer, in the order requested.
-    pub positions: Vec<Option<Progress>>,
+    /// Where each requested inbox starts, by its durable consumer.
+    pub positions: HashMap<String, Recorded>,
 }
 
 /// How much of the WAL is in use.
@@ -44,11 +47,12 @@ pub struct WalUsage {
     pub checkpointed: u64,
 }
 
-/// Collects the diagnostics of an initialized database. `durables` are the durable consumers of the inboxes.
+/// Collects the diagnostics of an initialized database.
 ///
 /// # Errors
 /// Fails if a query fails, for example because an index is missing.
-pub fn collect(conn: &Connection, path: &Path, durables: &[&str], now: Millis) -> Result<DatabaseDiagnostics> {
+pub fn collect(conn: &Connection, path: &Path, inboxes: &[Arc<Inbox>], now: Millis) -> Result<DatabaseDiagnostics> {
+    let position = |inbox: &Arc<Inbox>| Ok((inbox.settings.durable.clone(), session::read_recorded(conn, inbox)?));
     Ok(DatabaseDiagnostics {
         counts: statistics::counts(conn, now)?,
         sizes: statistics::sizes(path),
@@ -57,7 +61,7 @@ pub fn collect(conn: &Connection, path: &Path, durables: &[&str], now: Millis) -
         growth: daily_growth(conn, now)?,
         newest: newest_of_application(conn)?,
         has_only_our_tables: has_only_our_tables(conn)?,
-        positions: durables.iter().map(|durable| position::read_progress(conn, durable)).collect::<Result<_>>()?,
+        positions: inboxes.iter().map(position).collect::<Result<_>>()?,
     })
 }
 

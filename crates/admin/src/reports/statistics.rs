@@ -30,6 +30,7 @@ use outboxd_inbox::store::skipped::{self, SkippedCounts};
 use outboxd_relay::webhook;
 use outboxd_store::outbox::commit_times::age_columns;
 use outboxd_store::outbox::rows::{integer, key, timestamp};
+use outboxd_store::outbox::version_order::precedes;
 use outboxd_store::outbox::{lease, pause};
 use outboxd_store::schema::{meta, repair};
 use outboxd_store::sqlite::connection;
@@ -332,14 +333,19 @@ const FAILED: &str = "SELECT count(*) FROM outbox_events INDEXED BY outboxd_fail
 
 /// Counts blocked aggregates among at most 10,000 failed rows. Scans each aggregate from its newest row, where blocked
 /// rows are.
-const HELD: &str = "SELECT count(*) FROM (
-    SELECT aggregate_type, aggregate_id, min(seq) AS head FROM (
-        SELECT aggregate_type, aggregate_id, seq FROM outbox_events INDEXED BY outboxd_failed
+const HELD: &str = concat!(
+    "SELECT count(*) FROM (
+    SELECT aggregate_type, aggregate_id, min(seq) AS seq, aggregate_version FROM (
+        SELECT aggregate_type, aggregate_id, seq, aggregate_version FROM outbox_events INDEXED BY outboxd_failed
         WHERE status = 'failed' AND holds = 1 LIMIT 10000)
     GROUP BY 1, 2) AS held
-    WHERE EXISTS (SELECT 1 FROM (SELECT status, seq FROM outbox_events AS event
+    WHERE EXISTS (SELECT 1 FROM (SELECT status, seq, aggregate_type, aggregate_id, aggregate_version
+        FROM outbox_events AS event
         WHERE event.aggregate_type = held.aggregate_type AND event.aggregate_id = held.aggregate_id
-        ORDER BY aggregate_version DESC) WHERE status = 'pending' AND seq > held.head)";
+        ORDER BY aggregate_version DESC) AS later WHERE status = 'pending' AND ",
+    precedes!("held", "later"),
+    ")"
+);
 
 /// Counts the published rows. Scans an index of the whole table, which takes about a second for ten million rows, so
 /// callers should cache the result for a minute.
@@ -365,7 +371,9 @@ fn oldest_due(conn: &Connection, now: Millis) -> rusqlite::Result<Option<Millis>
         FROM outbox_events AS event INDEXED BY idx_outbox_delivery
         WHERE status = 'pending' AND NOT EXISTS (SELECT 1 FROM outbox_events AS head INDEXED BY outboxd_failed
             WHERE head.status = 'failed' AND head.aggregate_type = event.aggregate_type
-            AND head.aggregate_id = event.aggregate_id AND head.seq < event.seq AND head.holds = 1)"
+            AND head.aggregate_id = event.aggregate_id AND head.holds = 1 AND ",
+        precedes!("head", "event"),
+        ")"
     );
     const HEAD: usize = 10_000;
     let mut retried = HashSet::new();

@@ -155,6 +155,18 @@ impl TestDb {
 }
 
 #[test]
+fn published_events_that_a_webhook_has_not_reached_are_erased() {
+    let db = TestDb::new();
+    db.add_webhook();
+    (1..=2).for_each(|version| db.insert("p1", version));
+    db.publish_all();
+    db.run(r#"UPDATE outbox_events SET payload_json = '{"outboxd":"erased"}', headers_json = NULL WHERE seq = 1"#);
+    assert_eq!(db.erase(true), 0);
+    assert_eq!(db.texts("SELECT event_id FROM outbox_events"), [""; 0]);
+    assert_eq!(db.texts("SELECT state FROM outboxd_webhook_deliveries"), [""; 0]);
+}
+
+#[test]
 fn every_place_loses_the_data_of_the_aggregate_and_keeps_that_of_its_neighbor() {
     let db = TestDb::new();
     db.add_webhook();

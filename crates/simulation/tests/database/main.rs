@@ -20,5 +20,6 @@ mod support;
 mod table_copy;
 mod tenants;
 mod validation;
+mod version_order;
 mod webhook_maintenance;
 mod webhook_operations;

@@ -1,11 +1,11 @@
 //! Republishing events: the database side of `events replay` and `verify --repair`.
 
 use bytes::Bytes;
-use outboxd_admin::refill::jobs::{StreamChange, WriteJob};
-use outboxd_admin::refill::state_machine::{CheckEffect, CheckInput, CheckSettings, LossCheck, Obstacle};
-use outboxd_admin::refill::stream::StreamHead;
 use outboxd_admin::reports::browse;
 use outboxd_event::{SearchLimit, Seq, time};
+use outboxd_relay::refill::jobs::{StreamChange, WriteJob};
+use outboxd_relay::refill::state_machine::{CheckEffect, CheckInput, CheckSettings, LossCheck, Obstacle, Occasion};
+use outboxd_relay::refill::stream::StreamHead;
 use outboxd_store::outbox::checked_stream::CheckedStream;
 use outboxd_store::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest, RowUpdate};
 use outboxd_store::outbox::lost_events::{self, Loss, LostAck, Remedy};
@@ -228,8 +228,8 @@ fn requeue_of_lost_events_is_fenced_and_continues_after_an_interruption() {
         Vec::from_iter(acks.into_iter().map(|ack| LostAck { ack, remedy: remedy.clone() }))
     };
     let requeue = |db: &mut TestDb, epoch, acks: &[LostAck]| {
-        let loss = Loss { stream_created: "old".into(), clock_offset: 0, acks: acks.to_vec() };
-        db.write(|tx| WriteJob::RecordLoss { epoch, loss: loss.clone(), lost_ends: Vec::new() }.run(tx)).unwrap()
+        let loss = Loss { stream_created: "old".into(), clock_offset: 0, acks: acks.to_vec(), compared_from: 1 };
+        db.write(|tx| WriteJob::RecordLoss { epoch, loss: loss.clone() }.run(tx, |_, _| Ok(()))).unwrap()
     };
     let lost = remaining(&db);
     assert!(matches!(requeue(&mut db, epoch + 1, &lost), CheckInput::Obstructed(Obstacle::MayNotPublish)));
@@ -253,9 +253,9 @@ fn restore_is_awaited_until_the_highest_ack_is_back_whichever_row_has_it() {
     let mut db = TestDb::new();
     db.conn.execute_batch(ROWS).unwrap();
     let epoch = db.write(|tx| lease::take_over(tx, false)).unwrap();
-    let checked = CheckedStream { created: "original".into(), ..CheckedStream::default() };
+    let checked = Box::new(CheckedStream { created: "original".into(), ..CheckedStream::default() });
     let record = WriteJob::RecordStream { epoch, checked, change: StreamChange::Continued };
-    db.write(|tx| record.run(tx)).unwrap();
+    db.write(|tx| record.run(tx, |_, _| Ok(()))).unwrap();
     let effect_at = |last_seq| {
         let created = time::rfc3339(NOW);
         let (mut check, mut effect) = LossCheck::start(CheckSettings {
@@ -263,9 +263,10 @@ fn restore_is_awaited_until_the_highest_ack_is_back_whichever_row_has_it() {
             stream: "EVENTS".into(),
             stream_created: created.clone(),
             may_refill: true,
-            was_checked: false,
+            occasion: Occasion::NewConnection,
             is_tenant: false,
             reported: None,
+            latest_ack: None,
         });
         while let CheckEffect::Read(job) = &effect {
             effect = check.step(job.run(&db.conn).unwrap(), NOW);

@@ -8,7 +8,7 @@
 
 use rusqlite::{Connection, Row, Transaction};
 
-use super::checked_stream::{CheckedStream, LostEnd};
+use super::checked_stream::CheckedStream;
 use super::lost_locations::{self, LostLocations};
 use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
 use super::replay::is_erased;
@@ -16,7 +16,7 @@ use super::{generation, private_stream, rows, status};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{sql_seq, text};
-use outboxd_event::{Millis, SearchLimit, Seq, StreamLocation, time};
+use outboxd_event::{Millis, SearchLimit, Seq, StreamLocation};
 
 const STEP: &str = "look for events that the stream has lost";
 
@@ -77,6 +77,8 @@ pub struct AckHistory {
     pub former_seqs: Vec<u64>,
     /// Whether the event is left to the operator if the stream lacks it.
     pub is_left: bool,
+    /// Whether a check has found this ack lost, and the report of that loss has not ended.
+    pub is_reported: bool,
 }
 
 pub fn add_histories(conn: &Connection, acks: Vec<Ack>) -> Result<Vec<AckHistory>> {
@@ -93,7 +95,9 @@ pub fn add_histories(conn: &Connection, acks: Vec<Ack>) -> Result<Vec<AckHistory
             checked.is_unconfirmed(ack.seq, ack.published_at)
                 || locations.is_left((ack.stream_seq, ack.published_at), &checked.created)
         });
-        Ok(AckHistory { ack, former_seqs: locations.stream_seqs(), is_left })
+        let is_reporting = checked.as_ref().is_some_and(|checked| checked.lost_row.is_some());
+        let is_reported = is_reporting && locations.is_last_ack(&ack);
+        Ok(AckHistory { ack, former_seqs: locations.stream_seqs(), is_left, is_reported })
     };
     acks.into_iter().map(add_history).collect()
 }
@@ -133,17 +137,35 @@ pub fn add_highest(conn: &Connection, stream: &str, sample: &mut Vec<Ack>) -> Re
     Ok(())
 }
 
-/// Returns the highest ack that `stream` gave before a lost end. Like [`add_highest`], this reads the whole table.
-pub fn highest_below(conn: &Connection, stream: &str, end: LostEnd) -> Result<Option<Ack>> {
-    const SQL: &str = concat!(
-        select_acks!(),
-        " AND stream_seq <= ?6 AND (?7 IS NULL OR published_at <= ?7) ORDER BY stream_seq DESC LIMIT 1"
-    );
-    let AckRange { after, until, above_stream_seq } = AckRange::ALL;
-    let private_until = private_stream::used_until(conn)?;
-    let acked_until = end.acked_until.map(time::format_stored);
-    let values = (stream, after, until, sql_seq(above_stream_seq), private_until, sql_seq(end.after_seq), acked_until);
-    conn.fetch_optional(SQL, values, Ack::from_row).step(STEP)
+/// Adds the ack of a row to a [`sample`], unless the row has no ack or the sample has it.
+fn add_row(conn: &Connection, stream: &str, row: Seq, sample: &mut Vec<Ack>) -> Result<()> {
+    let only_row = AckRange { after: row.saturating_sub(1), until: row, ..AckRange::ALL };
+    sample.extend(read_page(conn, stream, only_row)?);
+    sample.sort_by_key(|ack| std::cmp::Reverse(ack.seq));
+    sample.dedup();
+    Ok(())
+}
+
+/// Returns whether a check has found that the stream lacks the message of a row's ack.
+pub(super) fn was_found_lost(conn: &Connection, seq: Seq) -> Result<bool> {
+    const SQL: &str = "SELECT seq, event_id, stream_seq, published_at FROM outbox_events
+        WHERE seq = ?1 AND status = 'published' AND typeof(stream_seq) = 'integer'";
+    let Some(ack) = conn.fetch_optional(SQL, [seq], Ack::from_row).step(STEP)? else { return Ok(false) };
+    let locations = LostLocations::read(conn, seq, &ack.event_id).step(STEP)?;
+    Ok(locations.is_last_ack(&ack) && ack.is_recorded(conn)?)
+}
+
+/// Adds the ack that was reported as lost to a [`sample`]. If that row has been settled, this adds the next row that a
+/// check has found lost, which reads the records of all events that were ever lost.
+pub fn add_reported(conn: &Connection, stream: &str, row: Seq, sample: &mut Vec<Ack>) -> Result<()> {
+    add_row(conn, stream, row, sample)?;
+    if was_found_lost(conn, row)? {
+        return Ok(());
+    }
+    match lost_locations::find_row(conn, |seq| was_found_lost(conn, seq))? {
+        Some(next) => add_row(conn, stream, next, sample),
+        None => Ok(()),
+    }
 }
 
 /// Returns the newest acks of `stream`, and those of the oldest rows.
@@ -191,11 +213,13 @@ pub struct LostAck {
 /// Lost acks, newest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loss {
-    /// The creation time of the stream that gave the acks.
+    /// The creation time of the last stream that is known to have had the events.
     pub stream_created: String,
     /// The server's clock minus ours.
     pub clock_offset: Millis,
     pub acks: Vec<LostAck>,
+    /// The check has compared the rows from this one on.
+    pub compared_from: Seq,
 }
 
 /// The result of [`record`].
@@ -213,6 +237,7 @@ pub struct Requeued {
 /// before anything is published.
 pub fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
     const CORRECT: &str = "UPDATE outbox_events SET stream_seq = ?2 WHERE seq = ?1";
+    let checked = CheckedStream::read(tx).step(STEP)?.unwrap_or_default();
     let mut requeued = Requeued::default();
     for LostAck { ack, remedy } in &loss.acks {
         if !ack.is_recorded(tx)? {
@@ -223,9 +248,11 @@ pub fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
         let acked_at = ack.published_at.map_or(UNKNOWN_TIME, |at| at.saturating_add(loss.clock_offset));
         let location =
             StreamLocation { stream_created: loss.stream_created.clone(), stream_seq: ack.stream_seq, acked_at };
-        locations.add(location, ack.published_at);
+        locations.add(location, ack.published_at, &checked);
         match remedy {
-            Remedy::Requeue(search) if !is_overtaken(tx, ack.seq)? => {
+            Remedy::Requeue(search)
+                if !is_overtaken(tx, ack.seq, loss)? && !was_overtaken(tx, ack.seq, &locations, search)? =>
+            {
                 if status::requeue(tx, &ack.event_id, Some(ack.stream_seq))? {
                     // The relay reads the locations only of an event that is in doubt. The lookup gets its lower bound
                     // once the event has been sent.
@@ -239,7 +266,10 @@ pub fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
                 tx.execute_cached(CORRECT, (ack.seq, sql_seq(*stream_seq))).step(STEP)?;
                 requeued.settled.push(ack.seq);
             }
-            Remedy::Requeue(_) => _ = requeued.left.get_or_insert_with(|| ack.clone()),
+            Remedy::Requeue(search) => {
+                locations.overtaken_in = Some(search.stream_created.clone());
+                requeued.left.get_or_insert_with(|| ack.clone());
+            }
             Remedy::Leave(stream_created) => {
                 locations.left_in = Some(stream_created.clone());
                 requeued.left.get_or_insert_with(|| ack.clone());
@@ -247,17 +277,36 @@ pub fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
         }
         locations.write(tx, ack.seq)?;
     }
+    // The check may be interrupted before it records the stream.
+    if let Some(left) = requeued.left.as_ref().filter(|_| checked.lost_row.is_none()) {
+        CheckedStream { lost_row: Some(left.seq), ..checked }.write(tx)?;
+    }
     Ok(requeued)
 }
 
 /// Returns whether the next event of the row's aggregate is published. A next event that was published before the row
 /// does not count: the row is then a scheduled event, which is meant to follow it.
-fn is_overtaken(conn: &Connection, seq: Seq) -> Result<bool> {
-    const SQL: &str = "SELECT 1 FROM outbox_events lost CROSS JOIN outbox_events later
+fn is_overtaken(conn: &Connection, seq: Seq, loss: &Loss) -> Result<bool> {
+    const SQL: &str = "SELECT later.seq, later.stream_seq > lost.stream_seq
+        FROM outbox_events lost CROSS JOIN outbox_events later
         WHERE lost.seq = ?1 AND later.seq = (SELECT e.seq FROM outbox_events e
                 WHERE e.aggregate_type = lost.aggregate_type AND e.aggregate_id = lost.aggregate_id
                     AND e.aggregate_version > lost.aggregate_version ORDER BY e.aggregate_version LIMIT 1)
-            AND later.seq > lost.seq AND later.status = 'published' AND later.stream = lost.stream
-            AND later.published_at >= lost.published_at";
-    conn.exists(SQL, [seq]).step(STEP)
+            AND later.status = 'published' AND later.stream = lost.stream AND later.published_at >= lost.published_at";
+    let later: Option<(Seq, Option<bool>)> = conn.fetch_optional(SQL, [seq], |row| row.try_into()).step(STEP)?;
+    let Some((later, is_stored_later)) = later else { return Ok(false) };
+    if later > seq {
+        return Ok(true);
+    }
+    // Its transaction has inserted the next version first, so that event is still published even if it is lost too.
+    let is_lost = loss.acks.iter().any(|lost| lost.ack.seq == later && !matches!(lost.remedy, Remedy::Correct(_)));
+    Ok(is_stored_later == Some(true) && later >= loss.compared_from && !is_lost)
+}
+
+/// Returns whether an earlier check has found the row overtaken in this stream, by events that retention has deleted since.
+fn was_overtaken(conn: &Connection, seq: Seq, locations: &LostLocations, search: &SearchLimit) -> Result<bool> {
+    const LATER: &str = "SELECT 1 FROM outbox_events lost CROSS JOIN outbox_events later
+        WHERE lost.seq = ?1 AND later.aggregate_type = lost.aggregate_type AND later.aggregate_id = lost.aggregate_id
+            AND later.aggregate_version = lost.aggregate_version + 1";
+    Ok(locations.overtaken_in.as_ref() == Some(&search.stream_created) && !conn.exists(LATER, [seq]).step(STEP)?)
 }

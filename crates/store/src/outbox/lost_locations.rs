@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
 use super::checked_stream::CheckedStream;
+use super::lost_events::Ack;
 use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -37,6 +38,9 @@ pub struct LostLocations {
     /// The creation time of the stream that lacked the last ack while `stream.refill` was false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) left_in: Option<String>,
+    /// The creation time of the stream in which a later event has overtaken the last ack.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) overtaken_in: Option<String>,
 }
 
 impl LostLocations {
@@ -52,12 +56,30 @@ impl LostLocations {
     }
 
     /// Adds the location of a lost ack, unless an earlier check has added it.
-    pub(super) fn add(&mut self, location: StreamLocation, published_at: Option<Millis>) {
+    ///
+    /// If a former stream gave the ack, the location in that stream is added too. A consumer may have read the event in
+    /// either stream.
+    pub(super) fn add(&mut self, location: StreamLocation, published_at: Option<Millis>, checked: &CheckedStream) {
         let ack = (location.stream_seq, published_at);
-        if std::mem::replace(&mut self.last_ack, ack) == ack {
+        let last_ack = std::mem::replace(&mut self.last_ack, ack);
+        if last_ack == ack {
             return;
         }
         self.left_in = None;
+        self.overtaken_in = None;
+        // A corrected ack keeps its time, but its sequence is not from the stream of that time.
+        let is_corrected = last_ack.1 == published_at;
+        let origin = published_at.and_then(|at| checked.former_stream_at(at));
+        if !is_corrected
+            && let Some(origin) = origin
+            && origin.created != location.stream_created
+        {
+            self.push(StreamLocation { stream_created: origin.created.clone(), ..location });
+        }
+        self.push(location);
+    }
+
+    fn push(&mut self, location: StreamLocation) {
         if self.locations.len() >= MAX_LOCATIONS {
             self.locations.remove(1);
         }
@@ -69,6 +91,10 @@ impl LostLocations {
         let Some(left_in) = self.left_in.as_ref().filter(|_| self.last_ack == ack) else { return false };
         let is_own_stream = self.locations.last().is_some_and(|location| location.stream_created == stream_created);
         left_in == stream_created || !is_own_stream
+    }
+
+    pub(super) fn is_last_ack(&self, ack: &Ack) -> bool {
+        self.last_ack == (ack.stream_seq, ack.published_at)
     }
 
     pub(super) fn stream_seqs(&self) -> Vec<u64> {
@@ -95,6 +121,20 @@ pub(super) fn read_refill(conn: &Connection, seq: Seq, event_id: &str) -> rusqli
 /// Returns whether a stream has lost any of the events in the outbox.
 pub fn exist(conn: &Connection) -> Result<bool> {
     Ok(!LOST_LOCATIONS.is_empty(conn)?)
+}
+
+/// Returns the first row that has a record and satisfies `condition`.
+pub(super) fn find_row(conn: &Connection, condition: impl Fn(Seq) -> Result<bool>) -> Result<Option<Seq>> {
+    const SQL: &str = "SELECT CAST(substr(key, length(?1) + 1) AS INTEGER) FROM outboxd_meta
+        WHERE key > ?1 AND key < ?1 || ':'";
+    let mut statement = conn.prepare_cached(SQL).step(STEP)?;
+    for seq in statement.query_map([LOST_LOCATIONS.prefix()], |row| row.get(0)).step(STEP)? {
+        let seq = seq.step(STEP)?;
+        if condition(seq)? {
+            return Ok(Some(seq));
+        }
+    }
+    Ok(None)
 }
 
 /// Deletes the record of a row that is replayed. With the header, consumers would skip the replayed event.

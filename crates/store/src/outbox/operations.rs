@@ -14,6 +14,7 @@ use serde::Serialize;
 
 use crate::outbox::rows::StoredText;
 use crate::outbox::{audit, lease, reconcile, status};
+use crate::schema::webhooks;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
@@ -117,11 +118,10 @@ pub fn delete_events(tx: &Transaction<'_>, actor: &str, ids: &[String], reason: 
     Ok(())
 }
 
-/// Deletes an event that may be discarded. The caller writes the audit entry.
+/// Deletes an event that may be discarded. The caller has deleted its deliveries, and writes the audit entry.
 pub fn delete_event(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
-    for sql in ["DELETE FROM outbox_events WHERE seq = ?1", "DELETE FROM outboxd_suspects WHERE seq = ?1"] {
-        tx.execute_cached(sql, [seq]).step("discard events")?;
-    }
+    webhooks::delete_event_row(tx, seq)?;
+    tx.execute_cached("DELETE FROM outboxd_suspects WHERE seq = ?1", [seq]).step("discard events")?;
     super::lost_locations::prune(tx, &[seq])
 }
 

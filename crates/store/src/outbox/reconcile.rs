@@ -18,10 +18,11 @@ use std::fmt;
 
 use rusqlite::{Connection, Transaction};
 
+use crate::outbox::checked_stream::CheckedStream;
 use crate::outbox::commit_times::committed_at;
 use crate::outbox::lease::{self, Epoch};
 use crate::outbox::repeats::{self, Repeats};
-use crate::outbox::{audit, generation, stored_ids, versions};
+use crate::outbox::{audit, generation, stored_ids, version_order, versions};
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::schema::{self, ddl, meta};
 use crate::sqlite::error::{Result, Step};
@@ -355,6 +356,8 @@ impl Reconciliation {
         // A file that was restored by hand still has its backfill cursors, which `mark_as_backup` removes from a
         // backup.
         meta::delete_prefix(tx, meta::BACKFILL_PREFIX)?;
+        // The stream may lack the last events of an old file because they were erased since.
+        CheckedStream::confirm_all(tx)?;
         meta::BACKUP.delete(tx)?;
         let (seq, at) = self.newest;
         meta::RECONCILED_UP_TO.set(tx, &format!("{seq} {at}"))?;
@@ -438,7 +441,9 @@ fn renumber(tx: &Transaction<'_>, key: &AggregateKey, seen: i64, scanned: (&str,
     if rows.iter().all(|(_, version)| *version > seen) {
         return Ok(0);
     }
-    for (seq, version) in &rows {
+    for seq in version_order::arrange(tx, &rows)? {
+        let Ok(index) = rows.binary_search_by_key(&seq, |(seq, _)| *seq) else { continue };
+        let (_, version) = rows[index];
         let next = versions::next_after_counter(tx, key)?;
         tx.execute_cached(SET, (seq, version, next)).step(STEP)?;
     }

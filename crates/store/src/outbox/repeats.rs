@@ -11,7 +11,7 @@ use rusqlite::{Connection, ToSql, Transaction};
 
 use super::stored_ids::StoredId;
 use super::{lease, reconcile, rows};
-use crate::schema::{self, ddl};
+use crate::schema::{self, ddl, meta};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
@@ -99,8 +99,10 @@ pub fn may_precede_restore(conn: &Connection, occurred_at: Option<Millis>) -> Re
 /// have applied before, so the stream may have the same ids with other times and versions.
 pub fn mark_emitted_again(tx: &Transaction<'_>, after: Seq, now: Millis) -> Result<()> {
     const SQL: &str = "SELECT event_id FROM outbox_events WHERE seq > ?1";
-    // The counter of replays was restored too, but no earlier restore had the same time.
-    let number = (now / 1_000).max(1);
+    // A restore takes the counter back, but not the time. In microseconds, the time stays ahead of the counter.
+    let last = meta::REPLAYS.get(tx)?.unwrap_or(0);
+    let number = last.saturating_add(1).max(now.saturating_mul(1_000));
+    meta::REPLAYS.set(tx, number)?;
     let emitted: Vec<SqlValue> = tx.fetch_all(SQL, [after], |row| row.get(0)).step(STEP)?;
     emitted.iter().try_for_each(|event_id| mark_in_doubt(tx, event_id, number, SKIP_LOOKUP))
 }

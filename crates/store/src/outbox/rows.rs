@@ -14,6 +14,7 @@ use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row};
 
 use super::lost_locations;
+use super::version_order::{self, OrderCheck};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{as_text, lossy, text};
@@ -21,6 +22,8 @@ use outboxd_event::{AggregateKey, InDoubt, Millis, PendingEvent, Seq, limits, ti
 
 /// The target by which released log filters select these lines.
 const LOG_TARGET: &str = "outboxd_core::outbox::rows";
+
+const RELOAD: &str = "reload an aggregate";
 
 /// A publisher's partition of the aggregates, and the limits of one read.
 #[derive(Clone, Copy, Debug)]
@@ -39,6 +42,8 @@ pub struct ReadScope {
 pub struct PendingRow {
     pub event: Box<PendingEvent>,
     pub blocked: bool,
+    /// Whether a row that was inserted later may precede it. [`reload_aggregates`] then has the order.
+    pub may_be_displaced: bool,
     /// The ID of its aggregate's entry in `outboxd_touched`, if the aggregate was modified behind the cursor and has
     /// not been reloaded. Usually 0.
     pub modification_id: i64,
@@ -64,6 +69,19 @@ pub struct ReadAhead {
     pub more: bool,
 }
 
+impl ReadAhead {
+    /// Sets [`PendingRow::may_be_displaced`]. Call it on the snapshot that the rows were read from.
+    pub fn check_order(mut self, conn: &Connection, check: &OrderCheck) -> Result<Self> {
+        let displaced = check.find_displaced(conn, self.rows.iter().map(|row| &*row.event), self.more)?;
+        if !displaced.is_empty() {
+            for row in &mut self.rows {
+                row.may_be_displaced |= displaced.binary_search(&row.event.seq).is_ok();
+            }
+        }
+        Ok(self)
+    }
+}
+
 /// The result of a job that reads events in order to send them.
 pub trait HasEvents {
     fn events(&mut self) -> impl Iterator<Item = &mut PendingEvent>;
@@ -73,7 +91,9 @@ pub trait HasEvents {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReloadedAggregate {
     pub key: AggregateKey,
-    pub blocked: bool,
+    /// The index of the first row in `seqs` that follows a failed event.
+    pub blocked_from: Option<usize>,
+    /// In the order in which they are sent.
     pub seqs: Vec<Seq>,
     /// Whether there are more rows after `seqs`.
     pub more: bool,
@@ -101,13 +121,14 @@ fn columns(with_state: bool) -> String {
 /// The number of [`columns`] without [`STATE_COLUMNS`].
 const COLUMNS: usize = 13;
 
-/// Selects whether a row is in-doubt, blocked or modified. For each, SQLite first checks once whether any row is.
+/// Selects whether a row is in-doubt, the first blocking row of its aggregate, and the aggregate's last modification.
+/// For each, SQLite first checks once whether there is any.
 const STATE_COLUMNS: &str = ",
     CASE WHEN EXISTS (SELECT 1 FROM outboxd_suspects) THEN e.seq IN (SELECT seq FROM outboxd_suspects) END,
     CASE WHEN EXISTS (SELECT 1 FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed')
-        THEN EXISTS (SELECT 1 FROM outbox_events f INDEXED BY outboxd_failed
+        THEN (SELECT min(f.seq) FROM outbox_events f INDEXED BY outboxd_failed
             WHERE f.status = 'failed' AND f.holds = 1 AND f.aggregate_type = e.aggregate_type
-              AND f.aggregate_id = e.aggregate_id AND f.seq < e.seq) END,
+              AND f.aggregate_id = e.aggregate_id) END,
     CASE WHEN EXISTS (SELECT 1 FROM outboxd_touched) THEN (SELECT max(t.id) FROM outboxd_touched t
             WHERE t.aggregate_type = e.aggregate_type AND t.aggregate_id = e.aggregate_id) END";
 
@@ -223,33 +244,64 @@ pub fn read_rows(conn: &Connection, seqs: &[Seq], bytes: usize) -> Result<Vec<Ro
     Ok(results)
 }
 
-/// Returns the `seq` of the first `limit` pending rows of each aggregate.
+/// Returns the `seq` of the first `limit` pending rows of each aggregate, in [their order](version_order).
 pub fn reload_aggregates(conn: &Connection, keys: &[AggregateKey], limit: usize) -> Result<Vec<ReloadedAggregate>> {
-    const PENDING: &str = "SELECT seq FROM outbox_events
+    const PENDING: &str = "SELECT seq, aggregate_version FROM outbox_events
         WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND status = 'pending' ORDER BY seq LIMIT ?3";
     const FAILED: &str = "SELECT min(seq) FROM outbox_events INDEXED BY outboxd_failed
         WHERE status = 'failed' AND holds = 1 AND aggregate_type = ?1 AND aggregate_id = ?2";
     // A key that was converted from invalid UTF-8 cannot be found through an index.
-    const PENDING_LIKE: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'
-        AND outboxd_text(aggregate_type) = ?1 AND outboxd_text(aggregate_id) = ?2 ORDER BY seq LIMIT ?3";
+    const PENDING_LIKE: &str = "SELECT seq, aggregate_version FROM outbox_events INDEXED BY idx_outbox_delivery
+        WHERE status = 'pending' AND outboxd_text(aggregate_type) = ?1 AND outboxd_text(aggregate_id) = ?2
+        ORDER BY seq LIMIT ?3";
     const FAILED_LIKE: &str = "SELECT min(seq) FROM outbox_events INDEXED BY outboxd_failed
         WHERE status = 'failed' AND holds = 1 AND outboxd_text(aggregate_type) = ?1 AND outboxd_text(aggregate_id) = ?2";
-    const STEP: &str = "reload an aggregate";
     let mut results = Vec::with_capacity(keys.len());
     for key in keys {
         let exact = !key.kind.contains(char::REPLACEMENT_CHARACTER) && !key.id.contains(char::REPLACEMENT_CHARACTER);
         let (pending, failed) = if exact { (PENDING, FAILED) } else { (PENDING_LIKE, FAILED_LIKE) };
         let kind = &*key.kind;
         let id = &*key.id;
-        let blocker: Option<Seq> = conn.fetch_one(failed, (kind, id), |row| row.get(0)).step(STEP)?;
-        let mut seqs: Vec<Seq> = conn.fetch_all(pending, (kind, id, limit as i64 + 1), |row| row.get(0)).step(STEP)?;
-        let more = seqs.len() > limit;
-        seqs.truncate(limit);
-        // A failed row blocks only the rows after it.
-        let blocked = blocker.is_some_and(|blocker| seqs.first().is_none_or(|first| *first > blocker));
-        results.push(ReloadedAggregate { key: key.clone(), blocked, seqs, more });
+        let blocker: Option<Seq> = conn.fetch_one(failed, (kind, id), |row| row.get(0)).step(RELOAD)?;
+        let read = |row: &Row<'_>| Ok((row.get(0)?, integer(row, 1)?.unwrap_or(0)));
+        let oldest: Vec<(Seq, i64)> = conn.fetch_all(pending, (kind, id, limit as i64 + 1), read).step(RELOAD)?;
+        results.push(list_in_order(conn, key, &oldest, blocker, limit)?);
     }
     Ok(results)
+}
+
+/// Lists an aggregate's `oldest` pending rows with their predecessors. `blocker` is its first failed row that blocks.
+fn list_in_order(
+    conn: &Connection,
+    key: &AggregateKey,
+    oldest: &[(Seq, i64)],
+    blocker: Option<Seq>,
+    limit: usize,
+) -> Result<ReloadedAggregate> {
+    const UNFINISHED: &str = "SELECT status = 'pending' FROM outbox_events
+        WHERE seq = ?1 AND (status = 'pending' OR status = 'failed' AND holds = 1)";
+    let mut listed = ReloadedAggregate { key: key.clone(), blocked_from: None, seqs: Vec::new(), more: false };
+    for seq in version_order::arrange(conn, oldest)? {
+        let is_among_oldest = oldest.binary_search_by_key(&seq, |(seq, _)| *seq).is_ok();
+        let unfinished = if is_among_oldest {
+            Some(true)
+        } else {
+            conn.fetch_optional(UNFINISHED, [seq], |row| row.get(0)).step(RELOAD)?
+        };
+        let Some(is_pending) = unfinished else { continue };
+        if listed.seqs.len() == limit {
+            listed.more = true;
+            break;
+        }
+        // A failed row blocks only the rows after it.
+        if blocker.is_some_and(|blocker| seq >= blocker) {
+            listed.blocked_from.get_or_insert(listed.seqs.len());
+        }
+        if is_pending {
+            listed.seqs.push(seq);
+        }
+    }
+    Ok(listed)
 }
 
 /// Returns up to `limit` entries of `outboxd_touched`, oldest first.
@@ -438,13 +490,16 @@ fn read_pending_row(conn: &Connection, row: &Row<'_>, payloads: &mut PayloadBuff
         refill: None,
     });
     if row.as_ref().column_count() == COLUMNS {
-        return Ok(PendingRow { event, blocked: false, modification_id: 0 });
+        return Ok(PendingRow { event, blocked: false, may_be_displaced: false, modification_id: 0 });
     }
     if integer(row, 13)? == Some(1) {
         read_in_doubt_state(conn, &mut event)?;
         event.refill = lost_locations::read_refill(conn, event.seq, &event.event_id)?;
     }
-    Ok(PendingRow { event, blocked: integer(row, 14)? == Some(1), modification_id: integer(row, 15)?.unwrap_or(0) })
+    let first_failed = integer(row, 14)?;
+    let blocked = first_failed.is_some_and(|failed| failed < event.seq);
+    let may_be_displaced = first_failed.is_some_and(|failed| failed > event.seq);
+    Ok(PendingRow { event, blocked, may_be_displaced, modification_id: integer(row, 15)?.unwrap_or(0) })
 }
 
 /// Adds the event's state from `outboxd_suspects`.
@@ -573,6 +628,6 @@ mod tests {
         conn.execute_batch("UPDATE outbox_events SET status = 'pending' WHERE event_id = 'e'").unwrap();
         let key = read_modified(&conn, 10).unwrap().pop().unwrap().key;
         let again = reload_aggregates(&conn, std::slice::from_ref(&key), 10).unwrap();
-        assert_eq!(again, [ReloadedAggregate { key, blocked: false, seqs: vec![1], more: false }]);
+        assert_eq!(again, [ReloadedAggregate { key, blocked_from: None, seqs: vec![1], more: false }]);
     }
 }

@@ -1,11 +1,13 @@
-//! Finds the idle tenants whose events the stream may have lost. Such a file must be opened for the real check.
+//! Finds the idle tenants whose events the stream may have lost, or whose acks can be confirmed. Such a file must be opened for the real check.
 
 use std::sync::Arc;
 
 use rusqlite::{Connection, Row};
 
 use outboxd_event::Millis;
+use outboxd_event::jetstream::types::StreamCapabilities;
 use outboxd_store::outbox::checked_stream::CheckedStream;
+use outboxd_store::outbox::provisional::{ProvisionalAcks, SYNC_TIME};
 use outboxd_store::outbox::rows;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
@@ -13,13 +15,14 @@ use outboxd_store::sqlite::values::text;
 
 const STEP: &str = "read the last ack";
 
-/// The stream as it was when a connection began.
+/// The stream of the current connection.
 #[derive(Clone, Debug)]
 pub struct ConnectedStream {
     pub generation: u64,
-    pub name: Arc<str>,
-    pub created: String,
-    pub last_seq: u64,
+    /// As of the broker's latest check.
+    pub capabilities: Arc<StreamCapabilities>,
+    /// The stream's last sequence when the connection began.
+    pub initial_seq: u64,
     /// The system time.
     pub connected_at: Millis,
 }
@@ -31,8 +34,9 @@ pub(super) struct LastAck {
     stream_created: String,
     stream_seq: u64,
     published_at: Option<Millis>,
-    /// Whether a check has found a hole, or was interrupted before it could look for one.
-    may_have_hole: bool,
+    /// Set if an ack is provisional.
+    provisional: Option<ProvisionalAcks>,
+    is_loss_reported: bool,
 }
 
 impl LastAck {
@@ -43,20 +47,31 @@ impl LastAck {
             WHERE status = 'published' AND typeof(stream_seq) = 'integer' LIMIT 1";
         let Some(checked) = CheckedStream::read(conn).step(STEP)? else { return Ok(None) };
         let read = |row: &Row<'_>| {
+            let stream_seq = row.get::<_, i64>(1)?.unsigned_abs();
+            let is_provisional = |acks: &ProvisionalAcks| stream_seq > acks.settled_seq() || !acks.marks.is_empty();
             Ok(Box::new(Self {
                 stream: text(row, 0)?.into_owned(),
                 stream_created: checked.created,
-                stream_seq: row.get::<_, i64>(1)?.unsigned_abs(),
+                stream_seq,
                 published_at: rows::timestamp(row, 2)?,
-                may_have_hole: !checked.lost_ends.is_empty(),
+                provisional: checked.provisional.filter(is_provisional),
+                is_loss_reported: checked.lost_row.is_some(),
             }))
         };
         conn.fetch_optional(SQL, [], read).step(STEP)
     }
 
-    pub(super) fn may_be_lost(&self, stream: &ConnectedStream) -> bool {
+    /// `now` is the system time.
+    pub(super) fn needs_check(&self, stream: &ConnectedStream, now: Millis) -> bool {
+        let StreamCapabilities { stream: name, created, store, .. } = &*stream.capabilities;
         let is_earlier = self.published_at.is_none_or(|at| at <= stream.connected_at);
-        let is_cut_off = is_earlier && self.stream_seq > stream.last_seq;
-        *self.stream == *stream.name && (self.stream_created != stream.created || is_cut_off || self.may_have_hole)
+        let is_cut_off = is_earlier && self.stream_seq > stream.initial_seq;
+        let can_confirm = self.published_at.is_none_or(|at| now - at >= SYNC_TIME);
+        let is_recheck_due = self.provisional.as_ref().is_some_and(|acks| {
+            let may_have_restarted = store.server_run.is_none() || store.server_run != acks.server_run;
+            can_confirm || may_have_restarted || store.gaps.may_have_grown(acks.gaps, acks.settled_seq())
+        });
+        let is_replaced = self.stream_created != *created;
+        *self.stream == **name && (is_replaced || is_cut_off || is_recheck_due || self.is_loss_reported)
     }
 }

@@ -13,6 +13,7 @@ use outboxd_event::{Millis, Seq, limits};
 use outboxd_store::outbox::generation::OutboxGeneration;
 use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::outbox::rows;
+use outboxd_store::outbox::version_order::precedes;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::values::text;
 
@@ -71,12 +72,16 @@ pub(super) fn find_due(
     cache: &mut Option<Box<OutboxScan>>,
     now: Millis,
 ) -> Result<DueWork> {
-    const SQL: &str = "SELECT seq, aggregate_type, aggregate_id, available_at, created_at, attempt_count,
+    const SQL: &str = concat!(
+        "SELECT seq, aggregate_type, aggregate_id, available_at, created_at, attempt_count,
             octet_length(payload_json) > ?2,
             ?3 AND EXISTS (SELECT 1 FROM outbox_events f INDEXED BY outboxd_failed
                 WHERE f.status = 'failed' AND f.holds = 1 AND f.aggregate_type = e.aggregate_type
-                    AND f.aggregate_id = e.aggregate_id AND f.seq < e.seq)
-        FROM outbox_events e INDEXED BY idx_outbox_delivery WHERE status = 'pending' AND seq > ?1 ORDER BY seq";
+                    AND f.aggregate_id = e.aggregate_id AND ",
+        precedes!("f", "e"),
+        ")
+        FROM outbox_events e INDEXED BY idx_outbox_delivery WHERE status = 'pending' AND seq > ?1 ORDER BY seq"
+    );
     let mut scan = cache.take().unwrap_or_default();
     let is_valid = scan.basis.map_or(Ok(true), |basis| basis.still_holds(conn, settings))?;
     if !is_valid || scan.due_at.is_some_and(|at| at <= now) {

@@ -111,7 +111,7 @@ const HELD: &str = "SELECT count(*) FROM (
     GROUP BY 1, 2) AS held
     WHERE EXISTS (SELECT 1 FROM outboxd_webhook_deliveries AS later INDEXED BY outboxd_webhook_queue
         WHERE later.webhook = ?1 AND later.aggregate_type = held.aggregate_type
-        AND later.aggregate_id = held.aggregate_id AND later.seq > held.head AND later.blocks = 1
+        AND later.aggregate_id = held.aggregate_id AND later.seq <> held.head AND later.blocks = 1
         AND later.state = 'pending')";
 
 /// Looks for the latest error in the failed deliveries and the heads of the queues.

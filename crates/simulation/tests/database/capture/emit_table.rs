@@ -130,6 +130,13 @@ fn busy_application_keeps_a_bounded_table() {
 }
 
 #[test]
+fn half_an_emoji_blocks_no_aggregate() {
+    let file = shop("wal");
+    file.run(&format!(r#"{} UPDATE outboxd_emit SET data = '{{"text":"\ud83c"}}'"#, emit("cart/1", "cut")));
+    assert_eq!(file.history(), ["cut 1 1"]);
+}
+
+#[test]
 fn invalid_row_blocks_only_its_aggregate_until_it_is_corrected_or_deleted() {
     let faults = [
         ("data = '{\"a\":'", "data is not JSON"),

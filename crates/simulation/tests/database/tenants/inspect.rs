@@ -1,10 +1,12 @@
 //! What an inspection finds in files of every kind. `model` compares due events with what the relay does.
 
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use outboxd_capture::{self as capture, CaptureOptions};
 use outboxd_event::limits::TENANT_BACKLOG;
 use outboxd_event::time;
+use outboxd_relay::webhook::settings::UrlDigest;
 use outboxd_relay::webhook::store;
 use outboxd_store::outbox::{pause, reconcile};
 use outboxd_store::schema::ddl;
@@ -131,6 +133,20 @@ fn pause_leaves_only_its_own_end_to_do() {
     assert_eq!(file.state().tasks, [(Task::Housekeeping, 0)]);
     file.write(|tx| pause::resume(tx, "ann"));
     assert_eq!(file.state().tasks, [(Task::Publish, 0), (Task::Deliver("hook".into()), 0)]);
+}
+
+#[test]
+fn file_of_an_earlier_release_is_registered_again() {
+    for key in ["webhook_trigger", "webhook_url:hook"] {
+        let mut file = TenantFile::new();
+        file.add_webhook("hook");
+        Arc::make_mut(&mut file.settings.webhooks[0]).url_digest = Some(UrlDigest("digest".into()));
+        file.write(|tx| store::register(tx, &file.settings.webhooks, true));
+        file.execute(&format!("DELETE FROM outboxd_meta WHERE key = '{key}'"));
+        assert_eq!(file.state().tasks, [(Task::Housekeeping, 0)], "{key}");
+        file.write(|tx| store::register(tx, &file.settings.webhooks, true));
+        assert_eq!(file.state().tasks, []);
+    }
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! How long the scheduler keeps an idle file open. The simulation covers everything else.
 
 use outboxd_event::Millis;
-use outboxd_tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
+use outboxd_event::time::Clocks;
+use outboxd_tenants::scheduler::{CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
 use outboxd_tenants::types::{FileNotice, FileState, Inspection, Ownership, Task};
 
 /// How long the file is open before its events are published.

@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction};
 
-use super::holes::AckBelowEnd;
 use super::state_machine::{CheckInput, Obstacle};
-use crate::erase::excluded;
-use outboxd_store::outbox::checked_stream::{CheckedStream, LostEnd};
+use outboxd_event::Seq;
+use outboxd_store::outbox::checked_stream::CheckedStream;
 use outboxd_store::outbox::lease::{self, Epoch};
 use outboxd_store::outbox::lost_events::{self, AckRange, Loss, add_histories};
 use outboxd_store::outbox::{audit, lost_locations, pause, reconcile, stream_gaps};
@@ -27,9 +26,8 @@ pub struct OutboxState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadJob {
     Begin { epoch: Epoch },
-    Sample { stream: Arc<str>, needs_highest: bool },
+    Sample { stream: Arc<str>, needs_highest: bool, lost_row: Option<Seq> },
     Page { stream: Arc<str>, range: AckRange },
-    AcksBelow { stream: Arc<str>, ends: Vec<LostEnd> },
 }
 
 impl ReadJob {
@@ -37,14 +35,17 @@ impl ReadJob {
         Ok(match self {
             Self::Begin { epoch } => match find_obstacle(conn, *epoch)? {
                 Some(obstacle) => CheckInput::Obstructed(obstacle),
-                None => CheckInput::Begun(OutboxState {
+                None => CheckInput::Begun(Box::new(OutboxState {
                     previous: CheckedStream::read(conn).step("read the record of the stream")?,
                     is_leased: lease::any_of_epoch(conn, *epoch)?,
                     has_had_loss: lost_locations::exist(conn)?,
-                }),
+                })),
             },
-            Self::Sample { stream, needs_highest } => {
+            Self::Sample { stream, needs_highest, lost_row } => {
                 let mut sample = lost_events::sample(conn, stream)?;
+                if let Some(row) = *lost_row {
+                    lost_events::add_reported(conn, stream, row, &mut sample)?;
+                }
                 if *needs_highest {
                     lost_events::add_highest(conn, stream, &mut sample)?;
                 }
@@ -52,14 +53,6 @@ impl ReadJob {
             }
             Self::Page { stream, range } => {
                 CheckInput::PageRead(add_histories(conn, lost_events::read_page(conn, stream, *range)?)?)
-            }
-            Self::AcksBelow { stream, ends } => {
-                let mut found = Vec::new();
-                for &end in ends {
-                    let ack = lost_events::highest_below(conn, stream, end)?;
-                    found.extend(ack.map(|ack| AckBelowEnd { end, ack }));
-                }
-                CheckInput::AcksBelowRead(found)
             }
         })
     }
@@ -75,8 +68,6 @@ pub enum WriteJob {
     RecordLoss {
         epoch: Epoch,
         loss: Loss,
-        /// Replaces the recorded ends.
-        lost_ends: Vec<LostEnd>,
     },
     /// Records the number of events that have become pending.
     Audit {
@@ -85,8 +76,12 @@ pub enum WriteJob {
     },
     RecordStream {
         epoch: Epoch,
-        checked: CheckedStream,
+        checked: Box<CheckedStream>,
         change: StreamChange,
+    },
+    /// Ends the wait for a confirmation that cannot come.
+    ConfirmAll {
+        epoch: Epoch,
     },
 }
 
@@ -99,19 +94,21 @@ pub enum StreamChange {
     Replaced { has_expired: bool },
 }
 
+/// Removes the columns that captures no longer publish from the events with these ids.
+pub type RemoveExcluded = fn(&Transaction<'_>, &[String]) -> Result<()>;
+
 impl WriteJob {
-    pub fn run(&self, tx: &Transaction<'_>) -> Result<CheckInput> {
-        if let Self::RecordLoss { epoch, .. } | Self::RecordStream { epoch, .. } = self
+    pub fn run(&self, tx: &Transaction<'_>, remove_excluded: RemoveExcluded) -> Result<CheckInput> {
+        if let Self::RecordLoss { epoch, .. } | Self::RecordStream { epoch, .. } | Self::ConfirmAll { epoch } = self
             && let Some(obstacle) = find_obstacle(tx, *epoch)?
         {
             return Ok(CheckInput::Obstructed(obstacle));
         }
         match self {
             Self::PollLeases { epoch } => Ok(CheckInput::LeasesPolled { is_leased: lease::any_of_epoch(tx, *epoch)? }),
-            Self::RecordLoss { loss, lost_ends, .. } => {
-                CheckedStream::write_lost_ends(tx, lost_ends)?;
+            Self::RecordLoss { loss, .. } => {
                 let requeued = lost_events::record(tx, loss)?;
-                excluded::remove_from(tx, &requeued.event_ids)?;
+                remove_excluded(tx, &requeued.event_ids)?;
                 Ok(CheckInput::LossRecorded(requeued))
             }
             Self::Audit { stream, events } => {
@@ -128,6 +125,7 @@ impl WriteJob {
                 checked.write(tx)?;
                 Ok(CheckInput::StreamRecorded)
             }
+            Self::ConfirmAll { .. } => CheckedStream::confirm_all(tx).map(|()| CheckInput::StreamRecorded),
         }
     }
 }

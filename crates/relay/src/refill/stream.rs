@@ -2,13 +2,15 @@
 //!
 //! A stream never reuses a sequence and never ends earlier than before, unless it has lost messages. A sequence that
 //! is merely empty proves no loss: its message was purged, erased, consumed from a work queue, or removed by a limit.
-//! Directly below a lost end, an empty sequence may be a [hole](super::holes).
+//! Only the empty sequence of a provisional ack may be a hole.
 
 use std::collections::HashMap;
 
 use outboxd_event::jetstream::message::is_msg_id_of;
+use outboxd_event::jetstream::types::StoreState;
 use outboxd_event::{Millis, time};
 use outboxd_store::outbox::lost_events::Ack;
+use outboxd_store::outbox::provisional::SYNC_TIME;
 
 /// nats-server abandons a restore that receives nothing for five seconds.
 const RESTORE_STALL: Millis = 6_000;
@@ -23,7 +25,6 @@ pub type MessageIds = HashMap<u64, String>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamHead {
     pub created: String,
-    pub first_seq: u64,
     pub last_seq: u64,
     /// When the last message was stored. `None` if the stream is empty.
     pub last_stored_at: Option<Millis>,
@@ -33,8 +34,11 @@ pub struct StreamHead {
     pub is_queue: bool,
     /// Whether a message can displace earlier messages of its subject, through `max_msgs_per_subject` or as a rollup.
     pub displaces_messages: bool,
+    /// Whether the stream removes its oldest messages when it reaches `max_msgs` or `max_bytes`.
+    pub discards_oldest: bool,
     /// `None` before nats-server 2.10.
     pub server_time: Option<Millis>,
+    pub store: StoreState,
 }
 
 impl StreamHead {
@@ -57,11 +61,28 @@ impl StreamHead {
         !self.ends_before(ack) && !ids.contains_key(&ack.stream_seq)
     }
 
-    /// Returns whether a purge, a limit or the retention policy explains why the ack's sequence is empty.
+    /// Returns whether the stream certainly had a message at this sequence, which must not be after its end.
+    pub(super) fn has_message_at(&self, seq: u64) -> bool {
+        self.store.gaps.missing == 0 && seq >= self.store.gaps.first_seq
+    }
+
+    /// Returns whether messages are removed from anywhere in the stream, or so soon that no ack is ever confirmed.
+    pub(super) fn removes_fresh_messages(&self) -> bool {
+        self.is_queue || self.displaces_messages || (1..2 * SYNC_TIME).contains(&self.max_age)
+    }
+
+    /// Returns whether a limit explains why the ack's sequence is empty.
     ///
     /// A per-message TTL explains nothing, because an event cannot have a `Nats-TTL` header.
     pub(super) fn may_have_removed(&self, ack: &Ack, now: Millis) -> bool {
-        ack.stream_seq < self.first_seq || self.is_queue || self.displaces_messages || self.has_expired(ack, now)
+        let is_displaced = self.last_stored_at.is_some() && ack.stream_seq < self.store.gaps.first_seq;
+        // A message is older than the record of its ack.
+        (self.discards_oldest && is_displaced) || self.has_expired(ack, now + SYNC_TIME)
+    }
+
+    /// Returns whether the stream has the same messages as it had at `earlier`.
+    pub(super) fn is_unchanged_since(&self, earlier: &Self) -> bool {
+        *self == Self { server_time: self.server_time, ..earlier.clone() }
     }
 
     /// Returns whether a backup may still be filling the stream, whose end has not moved for `quiet`.

@@ -6,21 +6,24 @@
 //! 1. Wait until the publishers have recorded the acks of the previous connection.
 //! 2. Compare a few acks with the stream. Usually none is lost, and the check ends.
 //! 3. Compare all acks, newest first, and requeue the lost events if that is allowed.
-//! 4. Look for a [hole](super::holes) below each end that the stream has lost.
-//! 5. Record the stream.
+//!    If the stream only has new empty sequences, compare the provisional acks.
+//! 4. Record the stream, the acks that are still provisional, and the loss that remains.
+//!
+//! A [recheck](Occasion::Recheck) runs beside the publishers. It skips the first step, and requeues nothing.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::holes::{AckBelowEnd, LostEnds};
 use super::jobs::{OutboxState, ReadJob, StreamChange, WriteJob};
+use super::probes::{self, Coverage};
+use super::provisional::{Interval, Provisional};
 use super::stream::{MessageIds, StreamHead};
 use outboxd_event::jetstream::message::is_msg_id_of;
 use outboxd_event::{Millis, SearchLimit, time};
-use outboxd_store::outbox::checked_stream::CheckedStream;
+use outboxd_store::outbox::checked_stream::{CheckedStream, FormerStream};
 use outboxd_store::outbox::lease::Epoch;
 use outboxd_store::outbox::lost_events::{Ack, AckHistory, AckRange, Loss, LostAck, Remedy, Requeued};
+use outboxd_store::outbox::provisional::{AckMark, ProvisionalAcks};
 use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// How often and how many times the leases are read. A row whose result cannot be recorded keeps its lease for ever.
@@ -34,6 +37,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(RETRY_MILLIS as u64);
 /// After this many failures in a row the relay publishes anyway, so that an unreadable stream cannot stop it for good.
 const MAX_FAILURES: u32 = 3;
 
+/// How often a check begins again because the stream has changed meanwhile.
+const MAX_RESTARTS: u32 = 2;
+
+/// How many of the acks that earlier checks have found lost are compared again.
+const MAX_REPORTED_PROBES: usize = 8;
+
 /// How far the estimate of the server's clock may be off, because its response takes time to arrive.
 const CLOCK_OFFSET_ERROR: Millis = 1_000;
 
@@ -46,18 +55,31 @@ pub struct CheckSettings {
     pub stream_created: String,
     /// `stream.refill`.
     pub may_refill: bool,
-    /// Whether the database has passed a check on this connection. A tenant's file is opened many times.
-    pub was_checked: bool,
+    pub occasion: Occasion,
     /// With many tenants, the oldest ack is compared only if the stream was replaced.
     pub is_tenant: bool,
-    /// The lost ack that is being reported. Its message may have returned.
+    /// The lost ack that is being reported. Its message may have returned. A check that was given up has not recorded it.
     pub reported: Option<Ack>,
+    /// The highest ack since the last check. It may belong to a row that is too old for the sample.
+    pub latest_ack: Option<AckMark>,
+}
+
+/// Why a check runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Occasion {
+    /// The connection is new, or a pause has ended.
+    NewConnection,
+    /// The database has passed a check on this connection. A tenant's file is opened many times.
+    Reopening,
+    /// The database has passed a check on this connection, at which the stream had this head. Since then, acks have
+    /// become due for confirmation, the stream has changed, or a reported loss has been settled.
+    Recheck(Option<Box<StreamHead>>),
 }
 
 /// The result of a [`CheckEffect`].
 #[derive(Debug)]
 pub enum CheckInput {
-    Begun(OutboxState),
+    Begun(Box<OutboxState>),
     LeasesPolled {
         is_leased: bool,
     },
@@ -67,7 +89,6 @@ pub enum CheckInput {
     PageRead(Vec<AckHistory>),
     LossRecorded(Requeued),
     Audited,
-    AcksBelowRead(Vec<AckBelowEnd>),
     StreamRecorded,
     Waited,
     Obstructed(Obstacle),
@@ -100,6 +121,8 @@ pub enum Obstacle {
     Unanswered(String),
     /// The stream is not the one that the publishers would get.
     Replaced,
+    /// A recheck has found lost events. The publishers rely on the sequences of their connection, so they need a new one.
+    LossFound,
 }
 
 /// The result of a finished check, after which the relay may publish.
@@ -110,6 +133,10 @@ pub struct CheckReport {
     pub kind: LossKind,
     /// The last error, if the check was given up.
     pub failure: Option<String>,
+    /// `None` if no ack needs a confirmation.
+    pub provisional: Option<ProvisionalAcks>,
+    /// `None` if the check has not had to read the stream.
+    pub head: Option<Box<StreamHead>>,
 }
 
 /// What is known about the event of a lost ack.
@@ -120,8 +147,6 @@ pub enum LossKind {
     Certain,
     /// Consumers may have finished the event and removed it from the stream.
     MaybeConsumed,
-    /// The event is in a [hole](super::holes), unless somebody has deleted its message.
-    MaybeDeleted,
 }
 
 /// What the state machine does with the next [`CheckInput::Waited`], [`CheckInput::HeadRead`] or
@@ -137,18 +162,19 @@ enum Stage {
         quiet: Millis,
     },
     Probing {
-        confirmed: Vec<Ack>,
-        unconfirmed: Vec<Ack>,
+        confirmed: Vec<AckHistory>,
+        unconfirmed: Vec<AckHistory>,
     },
     Comparing {
         page: Vec<AckHistory>,
     },
-    LookingForHoles {
-        acks: Vec<AckBelowEnd>,
+    /// The head is read again, because the stream's limits may have removed messages of the page during the check.
+    ReadingFirstSeq {
+        page: Vec<AckHistory>,
+        ids: MessageIds,
     },
-    /// The head is read again, because the stream's limits may have removed these messages during the check.
-    ConfirmingHoles {
-        absent: Vec<AckBelowEnd>,
+    GivingUp {
+        reason: String,
     },
 }
 
@@ -171,12 +197,11 @@ pub struct LossCheck {
     checked: CheckedStream,
     change: StreamChange,
     lost: Option<Ack>,
-    lost_ends: LostEnds,
-    /// The highest ack in the latest hole.
-    hole: Option<Ack>,
+    provisional: Option<Provisional>,
     /// The number of events that have become pending, and have no audit entry yet.
     requeued: u64,
     failures: u32,
+    restarts: u32,
 }
 
 impl LossCheck {
@@ -194,10 +219,10 @@ impl LossCheck {
             checked: CheckedStream::default(),
             change: StreamChange::Continued,
             lost: None,
-            lost_ends: LostEnds::default(),
-            hole: None,
+            provisional: None,
             requeued: 0,
             failures: 0,
+            restarts: 0,
         };
         let first = check.begin();
         (check, first)
@@ -206,33 +231,35 @@ impl LossCheck {
     /// Handles the result of the last effect. `now` is the system time.
     pub fn step(&mut self, input: CheckInput, now: Millis) -> CheckEffect {
         match input {
-            CheckInput::Begun(outbox) => self.on_begun(outbox),
+            CheckInput::Begun(outbox) => self.on_begun(*outbox),
             CheckInput::LeasesPolled { is_leased } => self.on_leases_polled(is_leased),
             CheckInput::Sampled(sample) => self.on_sampled(sample),
             CheckInput::HeadRead(head) => self.on_head(head, now),
-            CheckInput::IdsRead(ids) => self.on_ids(&ids),
+            CheckInput::IdsRead(ids) => self.on_ids(ids),
             CheckInput::PageRead(page) => self.on_page(page, now),
             CheckInput::LossRecorded(requeued) => self.on_loss_recorded(requeued),
             CheckInput::Audited => {
                 self.requeued = 0;
-                self.look_for_holes()
+                self.record_stream()
             }
-            CheckInput::AcksBelowRead(acks) => self.on_acks_below(acks),
-            CheckInput::StreamRecorded => self.finish(None),
+            CheckInput::StreamRecorded => match &self.stage {
+                Stage::GivingUp { reason } => self.give_up(reason.clone()),
+                _ => self.finish(),
+            },
             CheckInput::Waited => match self.stage {
                 Stage::PollingLeases { .. } => self.poll_leases(),
                 Stage::Watching { .. } => CheckEffect::ReadHead,
                 Stage::Beginning
                 | Stage::Probing { .. }
                 | Stage::Comparing { .. }
-                | Stage::LookingForHoles { .. }
-                | Stage::ConfirmingHoles { .. } => self.begin(),
+                | Stage::ReadingFirstSeq { .. }
+                | Stage::GivingUp { .. } => self.begin(),
             },
             CheckInput::Obstructed(obstacle) => CheckEffect::Finish(Err(obstacle)),
             // No event can be leased either.
             CheckInput::DatabaseFailed(error) if error.is_outage() => self.retry(),
             CheckInput::DatabaseFailed(error) => self.on_failure(chain(&error)),
-            CheckInput::StreamFailed(reason) => self.on_failure(reason),
+            CheckInput::StreamFailed(reason) => self.on_refusal(reason),
         }
     }
 
@@ -244,10 +271,25 @@ impl LossCheck {
         self.outbox.previous.as_ref().is_some_and(|previous| previous.created == self.settings.stream_created)
     }
 
+    fn is_recheck(&self) -> bool {
+        matches!(self.settings.occasion, Occasion::Recheck(_))
+    }
+
+    fn previous_provisional(&self) -> Option<&ProvisionalAcks> {
+        self.outbox.previous.as_ref()?.provisional.as_ref()
+    }
+
     fn on_begun(&mut self, outbox: OutboxState) -> CheckEffect {
         self.outbox = outbox;
-        if self.settings.was_checked && self.is_same_stream() {
-            return self.finish(None);
+        if self.settings.occasion == Occasion::Reopening && self.is_same_stream() {
+            return CheckEffect::Finish(Ok(CheckReport::default()));
+        }
+        if self.is_recheck() {
+            return if self.is_same_stream() {
+                self.take_sample()
+            } else {
+                CheckEffect::Finish(Err(Obstacle::LossFound))
+            };
         }
         self.stage = Stage::PollingLeases { polls: 0 };
         if self.outbox.is_leased { self.poll_leases() } else { self.take_sample() }
@@ -270,14 +312,12 @@ impl LossCheck {
     fn take_sample(&self) -> CheckEffect {
         // Another stream may come from a backup. Only the highest ack shows whether all of the events are back.
         let needs_highest = self.outbox.previous.is_some() && !self.is_same_stream();
-        CheckEffect::Read(ReadJob::Sample { stream: self.settings.stream.clone(), needs_highest })
+        let lost_row = self.outbox.previous.as_ref().and_then(|previous| previous.lost_row);
+        CheckEffect::Read(ReadJob::Sample { stream: self.settings.stream.clone(), needs_highest, lost_row })
     }
 
     fn on_sampled(&mut self, sample: Vec<AckHistory>) -> CheckEffect {
         self.sample = sample;
-        if self.sample.is_empty() && self.is_same_stream() {
-            return self.finish(None);
-        }
         CheckEffect::ReadHead
     }
 
@@ -289,10 +329,14 @@ impl LossCheck {
         if head.created != self.settings.stream_created {
             return CheckEffect::Finish(Err(Obstacle::Replaced));
         }
-        if let Stage::ConfirmingHoles { absent } = &mut self.stage {
-            let mut holes = std::mem::take(absent);
-            holes.retain(|hole| !head.may_have_removed(&hole.ack, now));
-            return self.record_holes(holes);
+        if let Stage::ReadingFirstSeq { page, ids } = &mut self.stage {
+            let page = std::mem::take(page);
+            let ids = std::mem::take(ids);
+            let first_seq = head.store.gaps.first_seq;
+            let is_removed = |history: &AckHistory| head.last_stored_at.is_some() && history.ack.stream_seq < first_seq;
+            let is_kept = |history: &AckHistory| !(self.head.is_empty_at(&history.ack, &ids) && is_removed(history));
+            let page = page.into_iter().filter(is_kept).collect();
+            return self.on_compared(page, &ids);
         }
         let quiet = match self.stage {
             Stage::Watching { quiet } if head.last_seq == self.head.last_seq => quiet + Millis::from(RETRY_MILLIS),
@@ -313,7 +357,13 @@ impl LossCheck {
     fn probe(&mut self, now: Millis) -> CheckEffect {
         self.checked = self.outbox.previous.clone().unwrap_or_default();
         self.change = StreamChange::Continued;
-        self.lost_ends = LostEnds::new(self.checked.lost_ends.clone());
+        let acks = &self.known_acks();
+        let interval = Interval { is_same_connection: self.is_recheck(), is_same_stream: self.is_same_stream(), acks };
+        self.provisional = Provisional::new(&self.checked, &self.head, interval);
+        self.checked.lost_ends.clear();
+        if let Some(former) = self.replaced_stream() {
+            self.checked.add_former_stream(former);
+        }
         if !self.is_same_stream() {
             self.checked.created.clone_from(&self.head.created);
             self.checked.first_seen_seq = Some(self.head.last_seq);
@@ -323,14 +373,27 @@ impl LossCheck {
         if self.outbox.previous.is_some() && !self.is_same_stream() {
             self.change = StreamChange::Replaced { has_expired: live.len() < self.sample.len() };
         }
-        let select = |is_left| {
-            let selected = live.iter().filter(|history| history.is_left == is_left);
-            Vec::from_iter(selected.map(|history| history.ack.clone()))
-        };
-        let confirmed = self.choose_probes(&select(false), !self.settings.is_tenant || !self.is_same_stream());
-        let mut unconfirmed = self.choose_probes(&select(true), true);
-        unconfirmed.extend(self.settings.reported.clone().filter(|ack| !self.head.has_expired(ack, now)));
-        let probes = || confirmed.iter().chain(&unconfirmed);
+        let is_recheck = self.is_recheck();
+        let is_known_loss = |history: &&AckHistory| history.is_left || (is_recheck && history.is_reported);
+        let (left, others): (Vec<_>, Vec<_>) = live.iter().copied().partition(is_known_loss);
+        let mut confirmed = probes::choose(&others, self.coverage(), &self.head);
+        if let Some(previous) = self.previous_provisional().filter(|_| self.head.store.may_restart_unnoticed()) {
+            confirmed.extend(probes::before_pauses(&others, previous.recorded_at));
+        }
+        if !self.must_read_messages() {
+            confirmed.retain(|history| self.head.ends_before(&history.ack));
+        }
+        let mut unconfirmed = probes::choose(&left, self.coverage().max(Coverage::BothEnds), &self.head);
+        let is_lost_row = |history: &&AckHistory| history.is_reported || Some(history.ack.seq) == self.checked.lost_row;
+        unconfirmed.extend(live.iter().copied().filter(is_lost_row).take(MAX_REPORTED_PROBES).cloned());
+        let reported = self.settings.reported.clone().filter(|ack| !self.head.has_expired(ack, now));
+        unconfirmed.extend(reported.map(|ack| AckHistory {
+            ack,
+            former_seqs: Vec::new(),
+            is_left: true,
+            is_reported: true,
+        }));
+        let probes = || confirmed.iter().chain(&unconfirmed).map(|history| &history.ack);
         // This is known even if the messages cannot be read.
         self.lost = probes().find(|ack| self.head.ends_before(ack)).cloned();
         let sequences = probes().map(|ack| ack.stream_seq).collect();
@@ -338,49 +401,111 @@ impl LossCheck {
         self.read_ids(sequences)
     }
 
-    /// The highest ack shows a truncated stream. The oldest shows a replaced stream that has already stored newer events.
-    /// The latest, which is usually the highest, shows that another stream has temporarily replaced this one.
-    fn choose_probes(&self, acks: &[Ack], needs_oldest: bool) -> Vec<Ack> {
-        let Some(highest) = acks.iter().max_by_key(|ack| ack.stream_seq) else { return Vec::new() };
-        let mut probes = vec![highest.clone()];
-        let latest = acks.iter().max_by_key(|ack| (ack.published_at, ack.stream_seq));
-        probes.extend(latest.filter(|latest| *latest != highest).cloned());
-        if needs_oldest && !self.head.ends_before(highest) {
-            probes.extend(acks.last().cloned());
-        }
-        probes.extend(sharing_a_sequence(acks));
-        // An older backup and the events that were published after its restore can surround the lost events.
+    fn coverage(&self) -> Coverage {
         let is_replaced = self.outbox.previous.is_some() && !self.is_same_stream();
-        let may_hide_loss = is_replaced && !self.head.ends_before(highest);
-        if may_hide_loss && !self.settings.is_tenant {
-            probes.extend_from_slice(acks);
+        if self.is_recheck() || (self.settings.is_tenant && self.is_same_stream()) {
+            Coverage::Newest
+        } else if is_replaced && !self.settings.is_tenant {
+            Coverage::All
+        } else {
+            Coverage::BothEnds
         }
-        probes
+    }
+
+    /// A recheck reads no message if the server has not restarted, or if the stream is as it was.
+    fn must_read_messages(&self) -> bool {
+        let Occasion::Recheck(earlier) = &self.settings.occasion else { return true };
+        let is_unchanged = earlier.as_ref().is_some_and(|earlier| self.head.is_unchanged_since(earlier));
+        !is_unchanged && self.provisional.as_ref().is_none_or(Provisional::may_have_restarted)
+    }
+
+    /// Returns the latest acks that are not known to be lost.
+    fn known_acks(&self) -> Vec<AckMark> {
+        let is_live = |history: &&AckHistory| {
+            !history.is_left && !history.is_reported && !self.head.has_expired(&history.ack, self.probed_at)
+        };
+        let mark =
+            |AckHistory { ack, .. }: &AckHistory| Some(AckMark { stream_seq: ack.stream_seq, at: ack.published_at? });
+        self.sample.iter().filter(is_live).filter_map(mark).chain(self.settings.latest_ack).collect()
+    }
+
+    /// Returns whether the stream has lost the message of an ack. `ids` must cover the ack's sequence.
+    fn is_lost(&mut self, history: &AckHistory, ids: &MessageIds) -> bool {
+        let ack = &history.ack;
+        if !self.head.is_empty_at(ack, ids) {
+            return self.head.has_lost(ack, ids);
+        }
+        let provisional = self.provisional.as_mut().filter(|_| !history.is_left);
+        let is_in_hole =
+            provisional.is_some_and(|provisional| provisional.on_empty(history, &self.head, self.probed_at));
+        is_in_hole || (history.is_reported && !self.head.is_queue)
+    }
+
+    /// Returns the stream of the last check, if this stream is another one.
+    fn replaced_stream(&self) -> Option<FormerStream> {
+        let previous = self.outbox.previous.as_ref().filter(|_| !self.is_same_stream())?;
+        let replaced_at = match (time::parse(&previous.created), time::parse(&self.head.created)) {
+            // A new stream may have given acks before this check.
+            (Some(earlier), Some(created)) if earlier < created => self.probed_at.min(created - self.clock_offset),
+            // An older store returns only with a restart of the server, which ends the connection.
+            _ => self.probed_at,
+        };
+        Some(FormerStream { created: previous.created.clone(), replaced_at })
     }
 
     fn read_ids(&mut self, mut sequences: Vec<u64>) -> CheckEffect {
         sequences.retain(|seq| *seq <= self.head.last_seq);
         sequences.sort_unstable();
         sequences.dedup();
-        if sequences.is_empty() { self.on_ids(&MessageIds::new()) } else { CheckEffect::ReadIds(sequences) }
+        if sequences.is_empty() { self.on_ids(MessageIds::new()) } else { CheckEffect::ReadIds(sequences) }
     }
 
-    fn on_ids(&mut self, ids: &MessageIds) -> CheckEffect {
+    /// Returns whether a read has found no message where the head has one. The message was removed during the check, or
+    /// the replica that was read is behind.
+    fn contradicts_head(&self, ids: &MessageIds) -> bool {
+        let read = match &self.stage {
+            Stage::Probing { confirmed, .. } => confirmed,
+            Stage::Comparing { page } => page,
+            _ => return false,
+        };
+        read.iter()
+            .any(|AckHistory { ack, .. }| self.head.is_empty_at(ack, ids) && self.head.has_message_at(ack.stream_seq))
+    }
+
+    fn on_ids(&mut self, ids: MessageIds) -> CheckEffect {
+        // A stream with a limit can remove messages all the time.
+        if self.contradicts_head(&ids) && self.restarts < MAX_RESTARTS {
+            self.restarts += 1;
+            self.stage = Stage::Beginning;
+            return self.begin();
+        }
         match std::mem::replace(&mut self.stage, Stage::Beginning) {
-            Stage::Probing { confirmed, unconfirmed } => self.on_probed(&confirmed, &unconfirmed, ids),
-            Stage::Comparing { page } => self.on_compared(page, ids),
-            Stage::LookingForHoles { acks } => self.on_ids_below(acks, ids),
-            Stage::Beginning | Stage::PollingLeases { .. } | Stage::Watching { .. } | Stage::ConfirmingHoles { .. } => {
-                self.begin()
+            Stage::Probing { confirmed, unconfirmed } => self.on_probed(&confirmed, &unconfirmed, &ids),
+            Stage::Comparing { page } => {
+                let has_empty = page.iter().any(|history| self.head.is_empty_at(&history.ack, &ids));
+                if !has_empty || !self.head.discards_oldest {
+                    return self.on_compared(page, &ids);
+                }
+                self.stage = Stage::ReadingFirstSeq { page, ids };
+                CheckEffect::ReadHead
             }
+            Stage::Beginning
+            | Stage::PollingLeases { .. }
+            | Stage::Watching { .. }
+            | Stage::ReadingFirstSeq { .. }
+            | Stage::GivingUp { .. } => self.begin(),
         }
     }
 
-    fn on_probed(&mut self, confirmed: &[Ack], unconfirmed: &[Ack], ids: &MessageIds) -> CheckEffect {
-        let find_lost = |acks: &[Ack]| acks.iter().find(|ack| self.head.has_lost(ack, ids)).cloned();
+    fn on_probed(&mut self, confirmed: &[AckHistory], unconfirmed: &[AckHistory], ids: &MessageIds) -> CheckEffect {
+        let mut find_lost =
+            |probes: &[AckHistory]| probes.iter().find(|probe| self.is_lost(probe, ids)).map(|probe| probe.ack.clone());
         let newly_lost = find_lost(confirmed);
         let has_new_loss = newly_lost.is_some();
         self.lost = find_lost(unconfirmed).or(newly_lost);
+        if has_new_loss && self.is_recheck() {
+            return CheckEffect::Finish(Err(Obstacle::LossFound));
+        }
         let is_intact = !confirmed.is_empty() && !has_new_loss;
         if is_intact {
             // A stream can get another creation time without losing a message.
@@ -397,12 +522,21 @@ impl LossCheck {
             if has_new_loss {
                 self.leave_to_operator(true);
             }
-            return self.look_for_holes();
+            return self.record_stream();
         }
         // A refill changes the order of aggregates. If the original stream returns, the probes can still match.
         let may_have_returned = self.outbox.has_had_loss;
         let are_probes_inconclusive = !self.is_same_stream() && (may_have_returned || self.has_acks_since_creation());
-        if has_new_loss || (is_intact && are_probes_inconclusive) { self.read_page() } else { self.look_for_holes() }
+        if has_new_loss || (is_intact && are_probes_inconclusive) {
+            return self.read_page();
+        }
+        let Some(confirmed_seq) = self.compared_above() else { return self.record_stream() };
+        self.range.above_stream_seq = confirmed_seq;
+        self.read_page()
+    }
+
+    fn compared_above(&self) -> Option<u64> {
+        self.provisional.as_ref()?.compared_above()
     }
 
     /// Returns whether the stream may have stored events before it was checked. That happens if it replaces another
@@ -430,6 +564,10 @@ impl LossCheck {
         let Some(oldest) = page.last() else { return self.end_comparison() };
         self.range.until = oldest.ack.seq - 1;
         page.retain(|history| !history.is_left && !self.head.has_expired(&history.ack, now));
+        if self.is_recheck() {
+            // The publishers have stored those messages since the head was read.
+            page.retain(|history| !history.is_reported && !self.head.ends_before(&history.ack));
+        }
         let former = page.iter().flat_map(|history| history.former_seqs.iter().copied());
         let sequences = page.iter().map(|history| history.ack.stream_seq).chain(former).collect();
         self.stage = Stage::Comparing { page };
@@ -438,13 +576,16 @@ impl LossCheck {
 
     fn on_compared(&mut self, mut page: Vec<AckHistory>, ids: &MessageIds) -> CheckEffect {
         let highest = page.iter().map(|history| history.ack.stream_seq).max();
-        page.retain(|history| self.head.has_lost(&history.ack, ids));
+        page.retain(|history| self.is_lost(history, ids));
         if page.is_empty() {
             if let Some(highest) = highest.filter(|_| self.is_same_stream()) {
-                // A stream that was not replaced has lost only its end.
-                self.range.above_stream_seq = highest;
+                // A stream that was not replaced has lost only its end, and provisional acks.
+                self.range.above_stream_seq = self.compared_above().map_or(highest, |confirmed| confirmed.min(highest));
             }
             return self.read_page();
+        }
+        if self.is_recheck() {
+            return CheckEffect::Finish(Err(Obstacle::LossFound));
         }
         let describe = |history: AckHistory| LostAck { remedy: self.choose_remedy(&history, ids), ack: history.ack };
         let acks = Vec::from_iter(page.into_iter().map(describe));
@@ -453,10 +594,8 @@ impl LossCheck {
             self.change = StreamChange::Replaced { has_expired: false };
         }
         let stream_created = self.outbox.previous.as_ref().map(|previous| previous.created.clone()).unwrap_or_default();
-        self.lost_ends.extend(&acks, &self.head);
-        let loss = Loss { stream_created, clock_offset: self.clock_offset, acks };
-        let lost_ends = self.lost_ends.to_vec();
-        CheckEffect::Write(WriteJob::RecordLoss { epoch: self.settings.epoch, loss, lost_ends })
+        let loss = Loss { stream_created, clock_offset: self.clock_offset, acks, compared_from: self.range.until + 1 };
+        CheckEffect::Write(WriteJob::RecordLoss { epoch: self.settings.epoch, loss })
     }
 
     fn choose_remedy(&self, AckHistory { ack, former_seqs, .. }: &AckHistory, ids: &MessageIds) -> Remedy {
@@ -469,15 +608,16 @@ impl LossCheck {
         }
         // After an earlier loss, a shorter stream may be the store from before that loss. Such a store can have the event
         // at a sequence whose ack never arrived.
-        let is_cut_off = self.is_same_stream() && self.head.ends_before(ack) && !self.outbox.has_had_loss;
+        let is_absent = !ids.contains_key(&ack.stream_seq);
+        let is_cut_off = self.is_same_stream() && is_absent && !self.outbox.has_had_loss;
         let last_seq = if is_cut_off { 0 } else { self.head.last_seq };
         Remedy::Requeue(SearchLimit { stream_created: self.head.created.clone(), last_seq })
     }
 
     fn on_loss_recorded(&mut self, requeued: Requeued) -> CheckEffect {
-        if let Some(previous) = &mut self.outbox.previous {
-            // The job has stored them.
-            previous.lost_ends = self.lost_ends.to_vec();
+        if let (Some(previous), Some(left)) = (&mut self.outbox.previous, &requeued.left) {
+            // The job has stored it.
+            previous.lost_row.get_or_insert(left.seq);
         }
         if !requeued.event_ids.is_empty() {
             self.failures = 0;
@@ -490,54 +630,42 @@ impl LossCheck {
         self.read_page()
     }
 
-    fn end_comparison(&self) -> CheckEffect {
+    fn end_comparison(&mut self) -> CheckEffect {
         if self.requeued == 0 {
-            return self.look_for_holes();
+            return self.record_stream();
         }
         CheckEffect::Write(WriteJob::Audit { stream: self.settings.stream.clone(), events: self.requeued })
     }
 
-    fn look_for_holes(&self) -> CheckEffect {
-        let ends = self.lost_ends.to_vec();
-        if ends.is_empty() {
-            return self.record_stream();
-        }
-        CheckEffect::Read(ReadJob::AcksBelow { stream: self.settings.stream.clone(), ends })
-    }
-
-    fn on_acks_below(&mut self, acks: Vec<AckBelowEnd>) -> CheckEffect {
-        let sequences = acks.iter().map(|below| below.ack.stream_seq).collect();
-        self.stage = Stage::LookingForHoles { acks };
-        self.read_ids(sequences)
-    }
-
-    fn on_ids_below(&mut self, mut acks: Vec<AckBelowEnd>, ids: &MessageIds) -> CheckEffect {
-        acks.retain(|below| self.head.is_empty_at(&below.ack, ids));
-        if acks.is_empty() {
-            return self.record_holes(acks);
-        }
-        self.stage = Stage::ConfirmingHoles { absent: acks };
-        CheckEffect::ReadHead
-    }
-
-    /// Keeps only the lost ends that have a hole below them.
-    fn record_holes(&mut self, mut holes: Vec<AckBelowEnd>) -> CheckEffect {
-        self.checked.lost_ends = holes.iter().map(|hole| hole.end).collect();
-        self.hole = holes.pop().map(|hole| hole.ack);
-        self.record_stream()
-    }
-
-    fn record_stream(&self) -> CheckEffect {
+    fn record_stream(&mut self) -> CheckEffect {
+        self.checked.lost_row = self.lost.as_ref().map(|lost| lost.seq);
+        let is_repairable = self.lost.is_some() && self.loss_kind() == LossKind::Certain;
+        self.checked.keeps_lost_events = is_repairable && self.settings.may_refill;
+        let acks = self.known_acks();
+        let finish = |provisional: &Provisional| provisional.finish(&self.head, &acks, self.probed_at);
+        self.checked.provisional = self.provisional.as_ref().map(finish);
         if self.outbox.previous.as_ref() == Some(&self.checked) {
-            return self.finish(None);
+            return self.finish();
         }
-        let checked = self.checked.clone();
+        let checked = Box::new(self.checked.clone());
         CheckEffect::Write(WriteJob::RecordStream { epoch: self.settings.epoch, checked, change: self.change })
+    }
+
+    /// If the messages cannot be read, no check will confirm an ack. Acks that may be lost stay provisional.
+    fn on_refusal(&mut self, reason: String) -> CheckEffect {
+        let is_last_attempt = self.failures + 1 >= MAX_FAILURES;
+        let may_have_hole = self.compared_above().is_some() || self.lost.is_some();
+        if !is_last_attempt || may_have_hole || self.previous_provisional().is_none() {
+            return self.on_failure(reason);
+        }
+        self.failures += 1;
+        self.stage = Stage::GivingUp { reason };
+        CheckEffect::Write(WriteJob::ConfirmAll { epoch: self.settings.epoch })
     }
 
     fn on_failure(&mut self, reason: String) -> CheckEffect {
         self.failures += 1;
-        if self.failures < MAX_FAILURES { self.retry() } else { self.finish(Some(reason)) }
+        if self.failures < MAX_FAILURES { self.retry() } else { self.give_up(reason) }
     }
 
     fn retry(&mut self) -> CheckEffect {
@@ -545,25 +673,23 @@ impl LossCheck {
         CheckEffect::Wait(RETRY_DELAY)
     }
 
-    fn finish(&self, failure: Option<String>) -> CheckEffect {
-        if self.lost.is_none() && self.hole.is_some() {
-            return CheckEffect::Finish(Ok(CheckReport {
-                lost: self.hole.clone(),
-                kind: LossKind::MaybeDeleted,
-                failure,
-            }));
-        }
+    fn loss_kind(&self) -> LossKind {
         let is_unconfirmed =
             self.lost.as_ref().is_some_and(|lost| self.checked.is_unconfirmed(lost.seq, lost.published_at));
         let may_be_consumed = self.head.is_queue || (is_unconfirmed && self.checked.are_unconfirmed_consumable);
-        let kind = if may_be_consumed { LossKind::MaybeConsumed } else { LossKind::Certain };
-        CheckEffect::Finish(Ok(CheckReport { lost: self.lost.clone(), kind, failure }))
+        if may_be_consumed { LossKind::MaybeConsumed } else { LossKind::Certain }
     }
-}
 
-/// Returns the acks at the highest sequence that was given twice. The stream has lost all of them but one.
-fn sharing_a_sequence(acks: &[Ack]) -> impl Iterator<Item = Ack> {
-    let mut seen = HashSet::new();
-    let reused = acks.iter().map(|ack| ack.stream_seq).filter(|seq| !seen.insert(*seq)).max();
-    acks.iter().filter(move |ack| Some(ack.stream_seq) == reused).cloned()
+    fn report(&self) -> CheckReport {
+        CheckReport { lost: self.lost.clone(), kind: self.loss_kind(), ..CheckReport::default() }
+    }
+
+    fn give_up(&self, reason: String) -> CheckEffect {
+        CheckEffect::Finish(Ok(CheckReport { failure: Some(reason), ..self.report() }))
+    }
+
+    fn finish(&self) -> CheckEffect {
+        let provisional = self.checked.provisional.clone();
+        CheckEffect::Finish(Ok(CheckReport { provisional, head: Some(Box::new(self.head.clone())), ..self.report() }))
+    }
 }
