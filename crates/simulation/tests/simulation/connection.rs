@@ -524,7 +524,9 @@ impl Simulator {
                 duplicate_window: Duration::from_millis(self.stream.duplicate_window.unsigned_abs()),
                 server_version: "2.15.1".into(),
                 replicas: 1,
+                replica_shortage: None,
                 round_trip: Duration::from_millis(self.link.map_or(0, |link| link.round_trip).unsigned_abs()),
+                store: Default::default(),
             };
             let capabilities = Arc::new(capabilities);
             self.set_connection_state(
@@ -648,7 +650,10 @@ impl Simulator {
             daemon,
             incarnation,
             delay,
-            PublisherInput::LookupCompleted(asked, Ok(LookupResponse { stream: name.into(), results })),
+            PublisherInput::LookupCompleted(
+                asked,
+                Ok(LookupResponse { stream: name.into(), stream_created: created, results }),
+            ),
         );
     }
 }

@@ -12,6 +12,7 @@ use outboxd_store::outbox::lease::{self, Epoch, LeaseGrant, LeaseToken, RecordRe
 use outboxd_store::outbox::pause;
 use rusqlite::{Connection, OptionalExtension};
 
+use super::plan::PlannedEvent;
 use super::runner::Violation;
 use super::stream_model::StreamModel;
 
@@ -50,10 +51,13 @@ pub(crate) enum Invariant {
 #[derive(Debug)]
 pub(crate) struct ExpectedEvent {
     pub(crate) seq: Seq,
+    /// The `seq` that the event would have if its transaction had inserted the versions in order.
+    place: Seq,
     pub(crate) aggregate: String,
     /// The original payload, followed by each edited version.
     payloads: Vec<Bytes>,
-    scheduled: bool,
+    /// Whether the event may overtake earlier ones.
+    unordered: bool,
     /// Whether the event can never be published.
     poisoned: bool,
     /// Whether the database should contain the event.
@@ -98,7 +102,7 @@ pub(crate) type Snapshot = BTreeMap<String, (ExpectedState, i64)>;
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
     entries: BTreeMap<String, ExpectedEvent>,
-    /// For each aggregate, the events that have never been stored and that block their successors.
+    /// For each aggregate, the places of the events that have never been stored and that block their successors.
     unpublished: BTreeMap<String, BTreeSet<Seq>>,
     /// Whether `on_failed = "skip"` has ever been set. From then on, events may overtake a failed predecessor.
     skips_failed: bool,
@@ -129,19 +133,22 @@ impl Oracle {
         &mut self,
         id: String,
         seq: Seq,
+        place: Seq,
         aggregate: String,
         payload: Bytes,
-        scheduled: bool,
-        poisoned: bool,
+        planned: PlannedEvent,
     ) {
+        let scheduled = planned.delay.is_some();
+        let poisoned = planned.poison.is_some();
         if !(scheduled || self.skips_failed && poisoned) {
-            self.unpublished.entry(aggregate.clone()).or_default().insert(seq);
+            self.unpublished.entry(aggregate.clone()).or_default().insert(place);
         }
         let entry = ExpectedEvent {
             seq,
+            place,
             aggregate,
             payloads: vec![payload],
-            scheduled,
+            unordered: scheduled,
             poisoned,
             state: ExpectedState::Present,
             replays: 0,
@@ -156,7 +163,7 @@ impl Oracle {
         self.skips_failed = true;
         for entry in self.entries.values().filter(|entry| entry.rejections > 0 || entry.poisoned) {
             if let Some(unpublished) = self.unpublished.get_mut(&entry.aggregate) {
-                unpublished.remove(&entry.seq);
+                unpublished.remove(&entry.place);
             }
         }
     }
@@ -177,11 +184,23 @@ impl Oracle {
     }
 
     pub(crate) fn on_discard(&mut self, id: &str) {
-        if let Some(entry) = self.entries.get_mut(id) {
-            entry.state = ExpectedState::Discarded;
-            if let Some(unpublished) = self.unpublished.get_mut(&entry.aggregate) {
-                unpublished.remove(&entry.seq);
-            }
+        let Some(entry) = self.entries.get_mut(id) else { return };
+        entry.state = ExpectedState::Discarded;
+        let aggregate = entry.aggregate.clone();
+        let gap = entry.place;
+        let unpublished = self.unpublished.entry(aggregate.clone()).or_default();
+        unpublished.remove(&gap);
+        // Events are not sorted across a missing version. A higher one and its predecessors may therefore overtake the
+        // lower ones that were inserted later.
+        let is_below = |entry: &&ExpectedEvent| {
+            entry.aggregate == aggregate && entry.place < gap && unpublished.contains(&entry.place)
+        };
+        let last_below = self.entries.values().filter(is_below).map(|entry| entry.seq).max();
+        let mut above =
+            Vec::from_iter(self.entries.values_mut().filter(|entry| entry.aggregate == aggregate && entry.place > gap));
+        let highest = above.iter().filter(|entry| Some(entry.seq) < last_below).map(|entry| entry.place).max();
+        for entry in &mut above {
+            entry.unordered |= Some(entry.place) <= highest;
         }
     }
 
@@ -216,7 +235,7 @@ impl Oracle {
             if entry.state != ExpectedState::Present
                 && let Some(unpublished) = self.unpublished.get_mut(&entry.aggregate)
             {
-                unpublished.remove(&entry.seq);
+                unpublished.remove(&entry.place);
             }
         }
     }
@@ -243,7 +262,7 @@ impl Oracle {
         let Some(entry) = self.entries.get_mut(event_id(msg_id)) else { return };
         entry.rejections += 1;
         if skips && let Some(unpublished) = self.unpublished.get_mut(&entry.aggregate) {
-            unpublished.remove(&entry.seq);
+            unpublished.remove(&entry.place);
         }
     }
 
@@ -263,12 +282,12 @@ impl Oracle {
         let live_copies =
             entry.copies.iter().filter(is_live).map(|earlier_copy| earlier_copy.seq).collect::<BTreeSet<_>>().len();
         let is_first = entry.copies.is_empty();
-        let row_seq = entry.seq;
+        let place = entry.place;
         let discarded = entry.state == ExpectedState::Discarded;
         let allowed = entry.replays;
         let aggregate = entry.aggregate.clone();
         // The relay may still publish an event that the database has since lost, so its order is not checked.
-        let is_ordered = is_first && !entry.scheduled && entry.state != ExpectedState::Lost;
+        let is_ordered = is_first && !entry.unordered && entry.state != ExpectedState::Lost;
         let is_same = entry.payloads.iter().any(|payload| contains_payload(&copy.body, payload));
         if !entry.copies.contains(&copy) {
             entry.copies.push(copy);
@@ -289,10 +308,10 @@ impl Oracle {
             );
         }
         let unpublished = self.unpublished.entry(aggregate).or_default();
-        unpublished.remove(&row_seq);
-        if let Some(earlier) = unpublished.first().copied().filter(|first| is_ordered && *first < row_seq) {
+        unpublished.remove(&place);
+        if let Some(earlier) = unpublished.first().copied().filter(|first| is_ordered && *first < place) {
             let detail =
-                format!("{msg_id} (row {row_seq}) was stored at {seq} before row {earlier} of the same aggregate");
+                format!("{msg_id} (place {place}) was stored at {seq} before place {earlier} of the same aggregate");
             self.report_violation(Invariant::InOrder, detail);
         }
     }

@@ -133,6 +133,8 @@ pub(crate) struct SeedPlan {
     /// The length of the filler in each event's payload.
     pub(crate) payload_bytes: usize,
     pub(crate) hold: bool,
+    /// Whether each transaction inserts its events in a random order, as an ORM may.
+    pub(crate) shuffles_inserts: bool,
     pub(crate) rate_settings: RateSettings,
     pub(crate) commits: Vec<PlannedCommit>,
     pub(crate) faults: Vec<PlannedFault>,
@@ -213,6 +215,7 @@ impl SeedPlan {
             link: None,
             payload_bytes: 0,
             hold: !rng.one_in(4),
+            shuffles_inserts: seed % 4 == 3,
             rate_settings: if rng.one_in(4) { rng.pick(&RateSettings::ALL) } else { RateSettings::ALL[0] },
             commits,
             faults,
@@ -231,6 +234,16 @@ impl SeedPlan {
         let link = Some(rng.pick(&Link::ALL));
         let payload_bytes = rng.pick(&[0, 300, 2_000]);
         Self { link, payload_bytes, lease: 30_000, ack_wait: 5_000, ..self }
+    }
+
+    /// Returns the order in which a transaction inserts its events. `first` is the number of its first event.
+    pub(crate) fn insert_order(&self, first: usize, count: usize) -> Vec<usize> {
+        let mut order = Vec::from_iter(0..count);
+        if self.shuffles_inserts {
+            let mut rng = Rng::new(self.seed.rotate_left(32) ^ first as u64);
+            order.sort_by_cached_key(|_| rng.next());
+        }
+        order
     }
 
     pub(crate) fn step_count(&self) -> usize {

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use outboxd_event::jetstream::message::WireMessage;
 use outboxd_event::jetstream::types::{LookupRequest, RequestId};
 use outboxd_event::{Millis, time};
@@ -525,10 +524,14 @@ impl Simulator {
         let payload_bytes = self.plan.payload_bytes;
         let first = self.next_event;
         self.next_event += commit.events.len();
+        let order = self.plan.insert_order(first, commit.events.len());
         let result = self.database.write(|tx| {
             let mut rows = Vec::new();
             for (number, planned) in commit.events.iter().enumerate() {
-                rows.push(write_event(tx, planned, &format!("e{}", first + number), payload_bytes, now)?);
+                rows.push(prepare_event(tx, planned, format!("e{}", first + number), payload_bytes)?);
+            }
+            for index in order {
+                rows[index].seq = insert_event(tx, &rows[index], now)?;
             }
             // Returning an error rolls the transaction back.
             if commit.rolls_back { Err(StoreError::Refused(String::new())) } else { Ok(rows) }
@@ -539,10 +542,11 @@ impl Simulator {
                     let format_row = |row: &WrittenEvent| format!("{} {}/{:.9}", row.seq, row.id, row.aggregate);
                     format!("committed {}", rows.iter().map(format_row).collect::<Vec<_>>().join(", "))
                 });
-                for WrittenEvent { id, seq, aggregate, payload, planned } in rows {
-                    let scheduled = planned.delay.is_some();
-                    let poisoned = planned.poison.is_some();
-                    self.oracle.on_commit(id, seq, aggregate, payload, scheduled, poisoned);
+                let first_seq = rows.iter().map(|row| row.seq).min().unwrap_or(0);
+                for (WrittenEvent { id, seq, aggregate, payload, planned, .. }, place) in
+                    rows.into_iter().zip(first_seq..)
+                {
+                    self.oracle.on_commit(id, seq, place, aggregate, payload.into(), planned);
                 }
                 self.notify_commit();
             }
@@ -630,21 +634,18 @@ struct WrittenEvent {
     id: String,
     seq: i64,
     aggregate: String,
-    payload: Bytes,
+    version: i64,
+    payload: String,
     planned: PlannedEvent,
 }
 
-fn write_event(
+/// Builds an event with the next version of its aggregate. It has no `seq` yet.
+fn prepare_event(
     tx: &rusqlite::Transaction<'_>,
     planned: &PlannedEvent,
-    id: &str,
+    id: String,
     payload_bytes: usize,
-    now: Millis,
 ) -> outboxd_store::sqlite::error::Result<WrittenEvent> {
-    const SQL: &str =
-        "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
-        schema_version, payload_json, available_at) VALUES (?1, 'order', ?2, ?3, 'order.changed', 1, ?4,
-        coalesce(?5, strftime('%Y-%m-%d %H:%M:%f', 'now')))";
     let aggregate = match planned.poison {
         // This exceeds the maximum subject length.
         Some(Poison::NoSubject) => format!("a{}{}", planned.aggregate, "x".repeat(1_100)),
@@ -654,15 +655,22 @@ fn write_event(
     let padding = if planned.poison == Some(Poison::TooLarge) { 5_000 } else { payload_bytes };
     let payload = format!(r#"{{"id":"{id}","filler":"{}"}}"#, "x".repeat(padding));
     let version = versions::next(tx, "order", &aggregate)?;
-    let due = planned.delay.map(|delay| time::format_stored(now + delay));
+    Ok(WrittenEvent { id, seq: 0, aggregate, version, payload, planned: *planned })
+}
+
+/// Returns the `seq` of the new row.
+fn insert_event(
+    tx: &rusqlite::Transaction<'_>,
+    event: &WrittenEvent,
+    now: Millis,
+) -> outboxd_store::sqlite::error::Result<i64> {
+    const SQL: &str =
+        "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
+        schema_version, payload_json, available_at) VALUES (?1, 'order', ?2, ?3, 'order.changed', 1, ?4,
+        coalesce(?5, strftime('%Y-%m-%d %H:%M:%f', 'now')))";
+    let due = event.planned.delay.map(|delay| time::format_stored(now + delay));
     tx.prepare_cached(SQL)
-        .and_then(|mut s| s.execute((id, &aggregate, version, &payload, due)))
+        .and_then(|mut s| s.execute((&event.id, &event.aggregate, event.version, &event.payload, due)))
         .step("write an event")?;
-    Ok(WrittenEvent {
-        id: id.into(),
-        seq: tx.last_insert_rowid(),
-        aggregate,
-        payload: payload.into(),
-        planned: *planned,
-    })
+    Ok(tx.last_insert_rowid())
 }

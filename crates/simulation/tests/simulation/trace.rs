@@ -34,10 +34,9 @@ pub(crate) fn format_input(input: &PublisherInput) -> String {
                 RowLookup::Gone => "gone".into(),
                 RowLookup::Deferred => "later".into(),
             });
-            let again = set
-                .reloaded
-                .iter()
-                .map(|entry| format!("{} has {} blocked {}", entry.key, format_ranges(&entry.seqs), entry.blocked));
+            let again = set.reloaded.iter().map(|entry| {
+                format!("{} has {} blocked from {:?}", entry.key, format_ranges(&entry.seqs), entry.blocked_from)
+            });
             let ahead = set.ahead.as_ref().map(|ahead| format_seqs(&ahead.rows));
             format!(
                 "read: by seq {:?}, reread {:?}, ahead {ahead:?}",

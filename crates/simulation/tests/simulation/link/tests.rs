@@ -35,6 +35,7 @@ fn start(link: Link, payload_bytes: usize) -> Simulator {
         link: Some(link),
         payload_bytes,
         hold: true,
+        shuffles_inserts: false,
         rate_settings: RateSettings::ALL[0],
         commits: Vec::new(),
         faults: Vec::new(),

@@ -11,9 +11,10 @@ use outboxd_event::jetstream::error_codes;
 use outboxd_event::jetstream::message::WireMessage;
 use outboxd_event::jetstream::search::{MessageLocation, SearchIndex, SearchStep, StreamSearch};
 use outboxd_event::jetstream::types::{
-    ConnectionState, DuplicateStatus, LookupError, LookupRequest, LookupResponse, LookupResult, PublishCompletion,
-    PublishRequest, PublishResult, RequestId, StreamCapabilities,
+    ConnectionState, DuplicateStatus, LookupError, LookupRequest, LookupResponse, PublishCompletion, PublishRequest,
+    PublishResult, RequestId, StoreState, StreamCapabilities,
 };
+use outboxd_relay::gate::GateInput;
 use outboxd_relay::publisher::state_machine::PublisherInput;
 
 use super::injected_bugs::InjectedBug;
@@ -23,7 +24,7 @@ use super::simulator::{NOBODY, Owner, Simulator};
 
 const ACK_WAIT: Millis = 1_000;
 /// How often an unusable stream is probed.
-pub(super) const PROBE_INTERVAL: Millis = 1_000;
+const PROBE_INTERVAL: Millis = 1_000;
 /// How often a usable stream is probed.
 const REFRESH_INTERVAL: Millis = 30_000;
 
@@ -62,6 +63,7 @@ impl Client {
 pub(super) struct StreamInfo {
     pub(super) created: String,
     pub(super) last_seq: u64,
+    pub(super) store: StoreState,
 }
 
 impl Simulator {
@@ -89,8 +91,10 @@ impl Simulator {
 
     /// Returns `None` if the stream is missing, or if a replica other than the leader has responded.
     pub(super) fn stream_info(&mut self) -> Option<StreamInfo> {
-        let Stream { created, last_seq, .. } = self.server.stream.as_ref()?;
-        let info = StreamInfo { created: created.clone(), last_seq: *last_seq };
+        let stream = self.server.stream.as_ref()?;
+        let server_run = self.settings.shows_restarts.then(|| self.server.process.to_string());
+        let store = StoreState { server_run, is_remote: false, gaps: stream.gaps() };
+        let info = StreamInfo { created: stream.created.clone(), last_seq: stream.last_seq, store };
         let is_from_leader = self.now >= self.server.has_empty_replica_until || self.rng.one_in(4);
         if is_from_leader {
             return Some(info);
@@ -195,6 +199,7 @@ impl Simulator {
         if may_have_restarted {
             self.request_probe();
         }
+        self.step_gate(GateInput::Acked(stream_seq));
         self.complete(request_id, PublishResult::Stored { stream_seq, duplicate });
     }
 
@@ -220,18 +225,20 @@ impl Simulator {
         let generation = self.sender.client.generation;
         self.perform_soon(EffectKind::LookUp, self.sender.process, move |simulator| {
             let is_connected = generation != NOBODY && generation == simulator.sender.client.generation;
-            let results = if is_connected { simulator.search(&lookups) } else { None };
+            let response = if is_connected { simulator.search(&lookups) } else { None };
             simulator.log(|| {
                 let ids = Vec::from_iter(lookups.iter().map(|lookup| (&lookup.msg_id, lookup.lower_bound)));
-                format!("sender: looks up {ids:?} -> {results:?}")
+                format!("sender: looks up {ids:?} -> {:?}", response.as_ref().map(|response| &response.results))
             });
-            let response = results.map(|results| LookupResponse { stream: STREAM.into(), results });
+            if let Some(highest) = response.as_ref().and_then(LookupResponse::highest_stored) {
+                simulator.step_gate(GateInput::Acked(highest));
+            }
             let response = response.ok_or_else(|| LookupError("the stream's leader has not responded".into()));
             simulator.reply(PublisherInput::LookupCompleted(groups, response));
         });
     }
 
-    fn search(&mut self, lookups: &[LookupRequest]) -> Option<Vec<LookupResult>> {
+    fn search(&mut self, lookups: &[LookupRequest]) -> Option<LookupResponse> {
         let info = self.stream_info()?;
         let cached = &mut self.sender.client.index;
         cached.take_if(|index| info.last_seq < index.highest() || !index.applies_to(&info.created, lookups));
@@ -241,7 +248,7 @@ impl Simulator {
         run_search(&mut search, index, self.server.stream.as_ref()?);
         let mut results = search.into_results();
         self.corrupt_lookup_results(lookups, &mut results);
-        Some(results)
+        Some(LookupResponse { stream: STREAM.into(), stream_created: info.created, results })
     }
 }
 
@@ -270,7 +277,7 @@ fn run_search(search: &mut StreamSearch<'_>, index: &mut SearchIndex, stream: &S
     }
 }
 
-fn capabilities(StreamInfo { created, last_seq }: StreamInfo) -> Arc<StreamCapabilities> {
+fn capabilities(StreamInfo { created, last_seq, store }: StreamInfo) -> Arc<StreamCapabilities> {
     Arc::new(StreamCapabilities {
         stream: STREAM.into(),
         created,
@@ -281,6 +288,8 @@ fn capabilities(StreamInfo { created, last_seq }: StreamInfo) -> Arc<StreamCapab
         duplicate_window: Duration::from_millis(DUPLICATE_WINDOW.unsigned_abs()),
         server_version: "2.15.1".into(),
         replicas: 3,
+        replica_shortage: None,
         round_trip: Duration::ZERO,
+        store,
     })
 }

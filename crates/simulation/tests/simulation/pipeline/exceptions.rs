@@ -10,7 +10,7 @@
 //! | `UnrecordedAck` | | yes | yes | | |
 //! | `UncheckedStream` | | yes | yes | yes | reported |
 //! | `RepeatedLoss` | | | yes | | not reported |
-//! | `EmptySequence` | yes | | | | reported, except in a work queue |
+//! | `EmptySequence` | | | yes | | in a work queue, not reported |
 //! | `RefillOff` | | | | yes | reported |
 //! | `BeforeBeginning` | yes | | | yes | |
 //! | `ForgottenHistory` | yes | | | | |
@@ -29,7 +29,7 @@ pub(super) const CLOCK_ERROR: Millis = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Exception {
-    /// The server's clock was changed, so times do not identify a copy, or the end of a rollback.
+    /// The server's clock was changed, so times do not identify a copy.
     ChangedClock,
     /// A copy has reused a sequence, and was lost before the receiver noticed that. The sequence is from before the
     /// receiver began, or was reused within [`ACK_SLACK`] of a message that the receiver has passed.
@@ -40,7 +40,8 @@ pub(crate) enum Exception {
     UncheckedStream,
     /// A copy has returned after the stream was replaced or rolled back more than once.
     RepeatedLoss,
-    /// A lost sequence is empty, as if its message had been consumed or deleted.
+    /// A hole looks like removed messages to the receiver, and to the sender of a work queue. A purge that the server's
+    /// restart follows looks like a hole, and its events are requeued.
     EmptySequence,
     /// The stream is a work queue, or `stream.refill` is false.
     RefillOff,
@@ -84,18 +85,18 @@ impl Oracle {
     /// Returns why the receiver may skip an event that it has not passed over.
     pub(super) fn excuse_skip(&self, event: &Event) -> Option<Exception> {
         let copies = || event.copies.values();
-        let looks_old = self.losses > 0 && copies().any(|copy| copy.repeats_time);
-        let is_jumped_over = copies().any(|copy| copy.is_jumped_over);
         // Only a refill names the places of the other copies.
         let has_read_refill = copies().any(|copy| copy.is_refill && !copy.reached_in.is_empty());
+        // After a rollback alone, the checkpoints and the records decide.
+        let is_judged_by_time = self.was_replaced || has_read_refill || event.was_skipped_as_old;
+        let looks_old = self.losses > 0 && is_judged_by_time && copies().any(|copy| copy.repeats_time);
         let has_shifted_place = has_read_refill && copies().any(|copy| copy.has_shifted_place);
         let has_ambiguous_place = has_read_refill && copies().any(|copy| self.has_ambiguous_place(copy));
-        let is_in_doubt = self.losses > 0 && (has_read_refill || self.is_renamed);
+        let is_in_doubt = self.losses > 0 && has_read_refill;
         first_of([
             (event.precedes_receiver, Exception::BeforeBeginning),
-            (looks_old || is_jumped_over || has_shifted_place, Exception::ChangedClock),
+            (looks_old || has_shifted_place, Exception::ChangedClock),
             (has_ambiguous_place, Exception::ReusedSequence),
-            (copies().any(|copy| copy.fills_passed_gap), Exception::EmptySequence),
             (event.was_skipped_as_old && is_in_doubt, Exception::ForgottenHistory),
         ])
     }
@@ -123,9 +124,7 @@ impl Oracle {
 
     /// Returns why the receiver may fail to recognize the last copy of an event that it has passed over.
     pub(super) fn excuse_revival(&self, event: &Event) -> Option<Exception> {
-        let Some((last, earlier)) = event.handled.split_last() else {
-            return event.has_inherited_twin.then_some(Exception::RepeatedLoss);
-        };
+        let (last, earlier) = event.handled.split_last()?;
         let copy = &event.copies[last];
         if copy.is_passed || earlier.contains(last) {
             return self.excuse_unrecognized_copy(copy);
@@ -151,7 +150,7 @@ impl Oracle {
         // A store that returns with the receiver's last message is recognized.
         let has_lost_track = was_passed_elsewhere || self.losses - copy.earlier_losses > 2;
         first_of([
-            (!self.has_steady_clock(copy) || copy.is_rewound, Exception::ChangedClock),
+            (!self.has_steady_clock(copy), Exception::ChangedClock),
             (is_in_former_store && has_lost_track || is_restored_again, Exception::RepeatedLoss),
         ])
     }
@@ -166,6 +165,7 @@ impl Oracle {
         let is_stream_shared = passed.lost_from.as_ref().is_some_and(|stream| passed.reached_in.contains(stream));
         first_of([
             (!is_recorded, Exception::UnrecordedAck),
+            (passed.had_empty_sequence && !passed.reached_in.is_empty(), Exception::EmptySequence),
             (!self.has_steady_clock(passed), Exception::ChangedClock),
             (passed.has_changed_stream && !is_stream_shared, Exception::UncheckedStream),
         ])
@@ -182,7 +182,6 @@ impl Oracle {
             return first_of([
                 (!self.settings.allows_refill(), Exception::RefillOff),
                 (event.is_overtaken, Exception::UncheckedStream),
-                (event.is_in_hole, Exception::EmptySequence),
             ]);
         }
         let looks_consumed = stream.is_empty_at(acked_seq) || event.was_hidden;

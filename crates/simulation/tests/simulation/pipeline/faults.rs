@@ -17,8 +17,13 @@ pub(crate) enum Fault {
     LoseStore,
     /// The stream is deleted while the clients stay connected.
     DeleteStream,
-    /// The server restarts without the stream's last messages. Another publisher may reuse their sequences.
+    /// The server restarts without the stream's last messages. Another publisher may reuse their sequences, and
+    /// the server's clock may have gone back.
     CutOff,
+    /// The server restarts without the stream's last messages, but some of their sequences stay used.
+    LeaveHole,
+    /// An operator purges the messages that the receiver has read.
+    Purge,
     /// The server restarts with a store that it had before a loss.
     ReturnStore,
     /// The stream is replaced with a complete backup.
@@ -59,6 +64,8 @@ impl Fault {
         Self::LoseStore,
         Self::DeleteStream,
         Self::CutOff,
+        Self::LeaveHole,
+        Self::Purge,
         Self::ReturnStore,
         Self::RestoreAll,
         Self::RestoreOlder,
@@ -97,8 +104,18 @@ impl Simulator {
             Fault::CutOff => {
                 let downtime = rng.between(MIN_DOWNTIME, 3_000);
                 self.cut_off(rng.between(1, 6).unsigned_abs(), downtime);
+                if rng.one_in(4) {
+                    self.change_clock(-rng.between(downtime, downtime + MAX_CLOCK_CHANGE), downtime);
+                }
                 self.maybe_start_other_client(downtime, rng);
             }
+            Fault::LeaveHole => {
+                let downtime = rng.between(MIN_DOWNTIME, 3_000);
+                let lost_end = rng.pick(&[0, 0, 1, 3]);
+                self.leave_hole(rng.between(1, 6).unsigned_abs(), lost_end, downtime);
+                self.maybe_start_other_client(downtime, rng);
+            }
+            Fault::Purge => self.purge(),
             Fault::ReturnStore => {
                 if let Some(store) = self.pick_former_store(rng) {
                     self.return_store(store, rng.between(MIN_DOWNTIME, 3_000));
@@ -148,6 +165,7 @@ impl Simulator {
 
     /// Stops the server, which abandons a restore.
     fn restart_server(&mut self, downtime: Millis) {
+        self.oracle.on_restart();
         self.server.process = self.next_id();
         self.server.starts_at = self.now + downtime;
         if self.server.restore.take().is_some() {
@@ -167,7 +185,7 @@ impl Simulator {
     /// Removes the stream with its consumer, and keeps a copy that can return.
     pub(super) fn remove_stream(&mut self) {
         let is_complete = self.server.restore.take().is_none();
-        self.oracle.on_loss(0);
+        self.oracle.on_removed();
         let removed = self.server.stream.take();
         self.server.former_stores.extend(removed.filter(|_| is_complete));
         self.end_session();
@@ -205,6 +223,31 @@ impl Simulator {
             self.server.former_stores.push(stream.clone());
             stream.cut_off(count);
             self.oracle.on_loss(stream.last_seq);
+            self.server.synced_seq = self.server.synced_seq.min(stream.last_seq);
+        }
+    }
+
+    /// Cuts off `lost_end` sequences, and empties the `count` sequences before them.
+    pub(super) fn leave_hole(&mut self, count: u64, lost_end: u64, downtime: Millis) {
+        self.cut_off(lost_end, downtime);
+        if let Some(stream) = &mut self.server.stream {
+            let last_kept = stream.last_seq.saturating_sub(count).max(self.server.synced_seq);
+            for message in stream.messages.split_off(&(last_kept + 1)).values() {
+                self.oracle.on_emptied(&message.inbound);
+            }
+        }
+    }
+
+    /// A work queue has no messages that were read, and an operator does not purge what a replay needs.
+    pub(super) fn purge(&mut self) {
+        let is_possible = self.is_server_up() && self.server.restore.is_none() && self.running_replay().is_none();
+        let Some(stream) = self.server.stream.as_mut().filter(|_| is_possible && !self.settings.is_work_queue) else {
+            return;
+        };
+        while let Some(first) = stream.messages.first_entry()
+            && self.oracle.try_purge(&first.get().inbound, &stream.created)
+        {
+            first.remove();
         }
     }
 
@@ -212,6 +255,7 @@ impl Simulator {
         self.oracle.on_rollback(self.now);
         self.restart_server(downtime);
         self.remove_stream();
+        self.server.synced_seq = store.last_seq;
         self.server.stream = Some(store);
     }
 
@@ -237,6 +281,7 @@ impl Simulator {
     pub(super) fn restore(&mut self, backup: Stream, interval: Millis) {
         self.remove_stream();
         self.server.create_stream(self.server_time());
+        self.server.synced_seq = backup.last_seq;
         self.oracle.on_restore(&backup);
         let messages = backup.messages.into_values().collect();
         self.server.restore = Some(Restore { messages, last_seq: backup.last_seq });

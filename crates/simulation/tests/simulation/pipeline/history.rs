@@ -26,17 +26,12 @@ pub(super) struct EventCopy {
     pub(super) repeats_time: bool,
     /// Whether the server's clock was changed before the sender converted the time of the lost ack to that clock.
     pub(super) has_shifted_place: bool,
-    /// Whether a message with a repeated time has made the receiver end a rollback after this unread copy.
-    pub(super) is_jumped_over: bool,
-    /// Whether such a message has made the receiver end a rollback before this copy, which it had reached.
-    pub(super) is_rewound: bool,
-    /// Whether the copy has returned at a sequence that the receiver had passed as empty in another store, and the
-    /// receiver has ended the rollback after it.
-    pub(super) fills_passed_gap: bool,
     /// How often the stream had been removed or cut off before.
     pub(super) earlier_losses: usize,
     /// Whether the stream has lacked the copy at some time.
     pub(super) was_absent: bool,
+    /// Whether a power failure or a purge has emptied the copy's sequence, in any store.
+    pub(super) had_empty_sequence: bool,
     /// Whether the copy's stream had replaced another one while the sender's connection stayed up.
     pub(super) is_unchecked: bool,
     /// Whether the event had been requeued before.
@@ -56,8 +51,21 @@ pub(super) struct EventCopy {
     pub(super) was_read_during_restore: bool,
     /// Whether the receiver has skipped this copy for lack of a handler, or has begun after it.
     pub(super) is_passed: bool,
-    /// The number of losses before the last session of any durable that has read this copy.
+    /// The number of losses before the last session that has read this copy.
     pub(super) read_at_losses: Option<usize>,
+}
+
+/// What the sender knows about a purge, or about a restart of the server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Knowledge {
+    Unseen,
+    /// A check has read the stream's state, and has not recorded it yet.
+    Seen,
+    Recorded,
+    /// The sender cannot rule out that the server has restarted between its last check and the one that finds the purge.
+    LikeHole,
+    /// The stream has been lost since, together with the evidence of the purge.
+    Lost,
 }
 
 #[derive(Debug, Default)]
@@ -74,8 +82,9 @@ pub(super) struct Event {
     pub(super) must_lack_column: bool,
     /// Whether a later event of the aggregate has entered an unchecked stream that lacked this event.
     pub(super) is_overtaken: bool,
-    /// Whether a power failure has left the event's sequence empty.
-    pub(super) is_in_hole: bool,
+    /// Set if an operator has purged a copy, and the event has not been stored since.
+    pub(super) purge: Option<Knowledge>,
+    pub(super) was_purged: bool,
     /// Whether a check has found its highest ack at an empty sequence while the stream lacked this event.
     pub(super) was_hidden: bool,
     /// Whether a check has found another copy at the sequence of its highest ack while the stream lacked this event.
@@ -84,20 +93,18 @@ pub(super) struct Event {
     pub(super) is_reported: bool,
     /// Whether a stream had stored the event before a receiver with `deliver = "new"` began.
     pub(super) precedes_receiver: bool,
-    /// Whether the receiver has taken a copy for a duplicate, or has jumped over it, before it had handled any.
+    /// Whether the receiver has taken a copy for a duplicate before it had handled any.
     pub(super) was_skipped: bool,
     /// Whether the event was then old enough to have lost a dedupe record.
     pub(super) was_skipped_as_old: bool,
-    /// Whether the event has been a dead letter or was discarded, under the current durable.
+    /// Whether the event has been a dead letter or was discarded.
     pub(super) is_dead: bool,
     /// Whether an operator has retried the event's dead letter, and the event has not taken effect since.
     pub(super) is_retried: bool,
+    /// Whether the event has had a dead letter that does not hold its aggregate.
+    pub(super) has_lost_turn: bool,
     /// Whether a retry has applied the event without regard to its aggregate, as under `on_failed = "skip"`.
     pub(super) is_out_of_turn: bool,
-    /// Whether an earlier durable has reached the event. A new durable may apply it at any time, or never.
-    pub(super) is_inherited: bool,
-    /// Whether the earlier durables have left the event waiting twice, because a copy has returned after several losses.
-    pub(super) has_inherited_twin: bool,
     /// Why the receiver has not recognized the passed event when it arrived. It may take effect much later.
     pub(super) revived_by: Option<Exception>,
     pub(super) has_expired_record: bool,

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use outboxd_admin::refill::state_machine::CheckInput;
-use outboxd_admin::refill::stream::StreamHead;
 use outboxd_event::jetstream::first_stored;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::types::{LookupRequest, LookupResult};
 use outboxd_inbox::apply::InboundBatch;
+use outboxd_relay::refill::state_machine::CheckInput;
+use outboxd_relay::refill::stream::StreamHead;
 use outboxd_store::outbox::pause;
 use outboxd_store::sqlite::error::Result;
 use rusqlite::Transaction;

@@ -1,6 +1,6 @@
 //! Deterministic simulation of the whole path: an outbox, a stream that loses events, and an inbox.
 //!
-//! The *sender* runs the real publisher, check for lost events and stream search. The *receiver* runs the real consumer,
+//! The *sender* runs the real publisher, gate, check for lost events and stream search. The *receiver* runs the real consumer,
 //! start logic and handlers. Each has its own in-memory database.
 //!
 //! | module | content |
@@ -11,7 +11,7 @@
 //! | `faults` | the faults and operator actions |
 //! | `sender` | the sending daemon, which performs the publisher's effects |
 //! | `client` | the sender's connection: publishes, lookups and checks of the stream |
-//! | `gate` | the check for lost events, which holds the connection back from the publisher |
+//! | `gate_effects` | the jobs of the sender's gate, which checks the stream for lost events |
 //! | `receiver` | the receiving daemon, which performs the consumer's effects |
 //! | `operator` | retries, discards and renames at the receiver, and its retention |
 //! | `replays` | the replays of the receiver, and their invariants |
@@ -24,7 +24,7 @@
 mod client;
 mod exceptions;
 mod faults;
-mod gate;
+mod gate_effects;
 mod history;
 mod injected_bugs;
 mod operator;
@@ -88,6 +88,16 @@ mod tests {
     #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn invariants_hold_for_500_more_seeds() {
         runner::assert_invariants_hold::<PipelineSimulation>(101..601);
+    }
+
+    #[test]
+    fn at_least_half_of_the_seeds_have_the_default_configuration() {
+        let is_default = |seed: &u64| {
+            let settings = SeedPlan::new(*seed).settings;
+            plan::Settings { receiver_starts_at: 0, clock_skew: 0, shows_restarts: true, ..settings }
+                == plan::Settings::DEFAULTS
+        };
+        assert!((0..1_000).filter(is_default).count() >= 500);
     }
 
     #[test]

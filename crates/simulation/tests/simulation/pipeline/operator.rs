@@ -9,6 +9,7 @@ use outboxd_inbox::commands::{dead_letters, waiting};
 use outboxd_inbox::handlers::Handlers;
 use outboxd_inbox::handlers::inboxes::Inboxes;
 use outboxd_inbox::store::messages::{self, MessageSummary};
+use outboxd_inbox::types::OnFailedPolicy;
 use outboxd_store::outbox::audit;
 use outboxd_store::sqlite::error::{Result, StoreError};
 use rusqlite::Transaction;
@@ -34,7 +35,7 @@ impl Simulator {
                 self.after(at, NOBODY, Self::expire_records);
             }
         }
-        if self.settings.is_hold {
+        if self.settings.on_failed != OnFailedPolicy::Skip {
             for at in (FAULTS_END..RUN_TIME - 5_000).step_by(RELEASE_INTERVAL) {
                 self.after(at, NOBODY, Self::release_aggregates);
             }
@@ -144,13 +145,9 @@ impl Simulator {
     }
 
     pub(super) fn rename_durable(&mut self, downtime: Millis) {
-        const WAITING_TWICE: &str = r#"SELECT headers_json ->> '$."ce-id"' FROM outboxd_inbox_waiting
-            WHERE headers_json ->> '$."ce-source"' = 'plant-a' GROUP BY 1 HAVING count(*) > 1"#;
         let durable = format!("{NAME}{}", self.next_id());
         self.crash_receiver(downtime);
         self.receiver.reconfigure(|settings| settings.durable = durable);
-        let waiting_twice = self.query_inbox(WAITING_TWICE);
-        self.oracle.on_renamed(&waiting_twice);
     }
 
     pub(super) fn expire_records(&mut self) {

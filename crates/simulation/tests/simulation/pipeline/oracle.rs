@@ -1,21 +1,20 @@
 //! The invariants. [`exceptions`] says when an event may violate one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 
 use outboxd_event::Millis;
 use outboxd_event::jetstream::inbound::InboundMessage;
-use outboxd_inbox::types::Disposition;
+use outboxd_inbox::types::{Disposition, OnFailedPolicy};
 use outboxd_store::outbox::lease::{LeasedUpdate, RowUpdate};
 use outboxd_store::outbox::lost_events::{Loss, Remedy, Requeued};
 
 use super::super::runner::Violation;
 use super::super::simulator::START_TIME;
 use super::exceptions::{self, ACK_SLACK, CLOCK_ERROR, Exception};
-use super::history::{CopyId, Event, EventCopy};
+use super::history::{CopyId, Event, EventCopy, Knowledge};
 use super::plan::Settings;
 use super::replays::ExpectedReplay;
-use super::server::{Message, NANOS_PER_MILLI, Stream};
+use super::server::{NANOS_PER_MILLI, Stream};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Invariant {
@@ -25,6 +24,8 @@ pub(crate) enum Invariant {
     RefillAllowed,
     /// An event whose ack is recorded is not published again unless it is requeued, so no finished job returns.
     Finished,
+    /// A purged event is not requeued, unless the stream loses its sequence.
+    StaysPurged,
     /// A refill does not publish a column that was excluded before.
     Excluded,
     /// No event takes effect twice, unless a replay with `--again` has run it.
@@ -38,7 +39,7 @@ pub(crate) enum Invariant {
     PassedOver,
     /// In the end, the receiver has applied or passed over every event that the stream has.
     Applied,
-    /// In the end, the stream has every event that it has not removed as consumed.
+    /// In the end, the stream has every event that was neither consumed nor purged.
     Refilled,
     /// A replay runs only selected events, and no discarded one.
     Selected,
@@ -64,19 +65,17 @@ pub(super) struct Oracle {
     pub(super) rollbacks: Vec<Millis>,
     /// How often the stream was removed or cut off.
     pub(super) losses: usize,
+    /// Whether the stream was ever removed.
+    pub(super) was_replaced: bool,
     /// The sequences that the receiver has reached, each with its time on the server's clock.
     pub(super) positions: Vec<(u64, Millis)>,
     /// The sequence after which a receiver with `deliver = "new"` has begun.
     pub(super) began_after: u64,
-    /// The highest sequence that the current session has reached.
-    session_seq: u64,
-    /// The empty sequences between two messages that a session has delivered.
-    passed_gaps: BTreeSet<u64>,
-    /// Whether the receiver has had an earlier durable.
-    pub(super) is_renamed: bool,
     /// The number of events that have gone to a handler or have been stored.
     arrivals: u64,
     is_column_excluded: bool,
+    /// What the sender knows about the server's latest start, and about its stream.
+    server_knowledge: Knowledge,
     /// The stream of the receiver's latest session.
     pub(super) session_stream: String,
     losses_before_session: usize,
@@ -103,13 +102,12 @@ impl Oracle {
             clock_set_back_from: None,
             rollbacks: Vec::new(),
             losses: 0,
+            was_replaced: false,
             positions: Vec::new(),
             began_after: 0,
-            session_seq: 0,
-            passed_gaps: BTreeSet::new(),
-            is_renamed: false,
             arrivals: 0,
             is_column_excluded: false,
+            server_knowledge: Knowledge::Unseen,
             session_stream: String::new(),
             losses_before_session: 0,
             has_session_begun_during_restore: false,
@@ -157,6 +155,15 @@ impl Oracle {
     pub(super) fn on_loss(&mut self, last_kept: u64) {
         self.losses += 1;
         self.all_copies().for_each(|copy| copy.was_absent |= copy.stream_seq > last_kept);
+        for event in self.events.iter_mut().filter(|event| event.acked_seq.is_none_or(|seq| seq > last_kept)) {
+            event.purge = event.purge.map(|_| Knowledge::Lost);
+        }
+    }
+
+    pub(super) fn on_removed(&mut self) {
+        self.was_replaced = true;
+        self.server_knowledge = Knowledge::Unseen;
+        self.on_loss(0);
     }
 
     /// Records that a check for lost events has read these sequences.
@@ -185,10 +192,50 @@ impl Oracle {
         self.has_session_since_rollback = false;
     }
 
-    /// Records that a power failure has taken this message, but not its sequence.
-    #[cfg(test)]
-    pub(super) fn on_hole(&mut self, message: &InboundMessage) {
-        self.events[self.copies[&message.stored_at]].is_in_hole = true;
+    /// Records that a power failure or a purge has taken a message, but not its sequence.
+    pub(super) fn on_emptied(&mut self, message: &InboundMessage) {
+        if let Some(copy) = self.copy_of(message) {
+            copy.was_absent = true;
+            self.replay.due.remove(&self.copies[&message.stored_at]);
+        }
+        self.all_copies().for_each(|copy| copy.had_empty_sequence |= copy.stream_seq == message.stream_seq);
+    }
+
+    /// Records the purge of a message, provided that the receiver has read it in this stream.
+    pub(super) fn try_purge(&mut self, message: &InboundMessage, stream_created: &str) -> bool {
+        let Some(&index) = self.copies.get(&message.stored_at) else {
+            self.on_emptied(message);
+            return true;
+        };
+        let event = &mut self.events[index];
+        let is_reached = event.copies[&message.stored_at].reached_in.iter().any(|stream| stream == stream_created);
+        let is_read = is_reached && (event.is_applied || event.is_passed());
+        if is_read {
+            let can_tell = self.settings.shows_restarts && self.server_knowledge == Knowledge::Recorded;
+            event.purge = Some(if can_tell { Knowledge::Unseen } else { Knowledge::LikeHole });
+            event.was_purged = true;
+            self.on_emptied(message);
+        }
+        is_read
+    }
+
+    fn change_purges(&mut self, from: &[Knowledge], to: Knowledge) {
+        let purges = self.events.iter_mut().filter_map(|event| event.purge.as_mut());
+        let purges = purges.chain([&mut self.server_knowledge]);
+        purges.filter(|purge| from.contains(purge)).for_each(|purge| *purge = to);
+    }
+
+    pub(super) fn on_head_read(&mut self) {
+        self.change_purges(&[Knowledge::Unseen], Knowledge::Seen);
+    }
+
+    pub(super) fn on_stream_recorded(&mut self) {
+        self.change_purges(&[Knowledge::Seen], Knowledge::Recorded);
+    }
+
+    pub(super) fn on_restart(&mut self) {
+        self.change_purges(&[Knowledge::Unseen, Knowledge::Seen], Knowledge::LikeHole);
+        self.server_knowledge = Knowledge::Unseen;
     }
 
     pub(super) fn on_replaced_during_check(&mut self) {
@@ -226,6 +273,7 @@ impl Oracle {
             ..EventCopy::default()
         };
         self.events[index].copies.insert(message.inbound.stored_at, copy);
+        self.events[index].purge = None;
         self.copies.insert(message.inbound.stored_at, index);
         for earlier in self.events[..index].iter_mut().filter(|earlier| earlier.aggregate == aggregate) {
             earlier.is_overtaken |= is_unchecked && !earlier.is_in(stream);
@@ -268,6 +316,10 @@ impl Oracle {
             event.acked_seq = None;
             event.was_requeued = true;
             event.must_lack_column = self.is_column_excluded;
+            if let Some(purge) = event.purge.filter(|purge| *purge != Knowledge::Lost) {
+                let exception = (purge == Knowledge::LikeHole).then_some(Exception::EmptySequence);
+                self.fail_unless(exception, Invariant::StaysPurged, index, "is requeued after a purge");
+            }
             if is_paused || !self.settings.allows_refill() {
                 self.fail(Invariant::RefillAllowed, index, "is requeued");
             }
@@ -294,30 +346,8 @@ impl Oracle {
         }
     }
 
-    /// Records that the receiver has searched for the end of a rollback, and continues after sequence `after`. The search
-    /// assumes that times ascend with the sequences.
-    pub(super) fn on_rollback_found(&mut self, stream: &Stream, after: u64) {
-        let has_older_successor = |message: &Message, sequences: RangeInclusive<u64>| {
-            let mut later = stream.from(message.inbound.stream_seq + 1).map(|later| &later.inbound);
-            later.any(|later| sequences.contains(&later.stream_seq) && later.stored_at < message.inbound.stored_at)
-        };
-        for (seq, message) in &stream.messages {
-            let Some(index) = self.copies.get(&message.inbound.stored_at) else { continue };
-            let event = &mut self.events[*index];
-            let copy = event.copies.get_mut(&message.inbound.stored_at).expect("the event has the copy");
-            if copy.reached_in.is_empty() {
-                copy.is_jumped_over |= has_older_successor(message, 1..=after);
-                copy.fills_passed_gap |= copy.was_absent && *seq <= after && self.passed_gaps.contains(seq);
-                event.was_skipped |= (copy.is_jumped_over || copy.fills_passed_gap) && event.handled.is_empty();
-            } else {
-                copy.is_rewound |= stream.from(1).any(|earlier| has_older_successor(earlier, after + 1..=*seq));
-            }
-        }
-    }
-
     pub(super) fn on_session(&mut self, stream: &Stream, after: u64, is_restoring: bool) {
         self.session_stream.clone_from(&stream.created);
-        self.session_seq = after;
         self.losses_before_session = self.losses;
         self.has_session_begun_during_restore = is_restoring;
         self.has_session_since_rollback = true;
@@ -333,8 +363,6 @@ impl Oracle {
 
     pub(super) fn on_processed(&mut self, message: &InboundMessage, disposition: &Disposition, now: Millis) {
         self.positions.push((message.stream_seq, message.stored_at / NANOS_PER_MILLI));
-        self.passed_gaps.extend(self.session_seq + 1..message.stream_seq);
-        self.session_seq = self.session_seq.max(message.stream_seq);
         let stream = self.session_stream.clone();
         let is_during_restore = self.has_session_begun_during_restore;
         let losses = Some(self.losses_before_session);
@@ -383,8 +411,14 @@ impl Oracle {
         *queued_as = Some(first..=self.arrivals);
     }
 
-    pub(super) fn on_dead_letter(&mut self, event_id: &str) {
+    /// An event that has not failed had no handler.
+    pub(super) fn on_dead_letter(&mut self, event_id: &str, has_failed: bool) {
         let event = &mut self.events[index_of(event_id)];
+        event.has_lost_turn |= match self.settings.on_failed {
+            OnFailedPolicy::Auto => !has_failed,
+            OnFailedPolicy::Hold => false,
+            OnFailedPolicy::Skip => true,
+        };
         event.is_dead = true;
         event.revived_by = None;
         event.is_replayed = false;
@@ -408,30 +442,7 @@ impl Oracle {
         event.is_retried = false;
         event.is_replayed = false;
         event.waits_without_record = false;
-        // A renamed durable remembers the discard only for `retention.processed`.
-        let may_be_forgotten = self.is_renamed && self.settings.retention.is_some();
-        event.is_inherited |= may_be_forgotten;
-        event.is_dead = !may_be_forgotten;
-    }
-
-    /// Records that the receiver has a new durable, which has passed nothing.
-    pub(super) fn on_renamed(&mut self, waiting_twice: &[String]) {
-        self.is_renamed = true;
-        for event_id in waiting_twice {
-            let event = &mut self.events[index_of(event_id)];
-            let has_returned = |copy: &EventCopy| copy.was_absent && self.losses - copy.earlier_losses > 1;
-            event.has_inherited_twin = event.copies.values().any(has_returned);
-        }
-        for event in &mut self.events {
-            event.is_inherited |= event.is_passed() || event.copies.values().any(|copy| !copy.reached_in.is_empty());
-            event.is_dead = false;
-            event.handled.clear();
-        }
-        for copy in self.all_copies() {
-            copy.is_passed = false;
-            copy.reached_in.clear();
-            copy.was_read_during_restore = false;
-        }
+        event.is_dead = true;
     }
 
     /// `key` is that of the dedupe record, which ends with the event's id.
@@ -452,7 +463,11 @@ impl Oracle {
         let is_retried = std::mem::take(&mut event.is_retried);
         let has_expired_record = std::mem::take(&mut event.has_expired_record);
         let has_waited = std::mem::take(&mut event.waits_without_record);
-        event.is_out_of_turn = is_retried && !self.settings.is_hold;
+        event.is_out_of_turn = is_retried && event.has_lost_turn;
+        // A waiting event whose message is gone takes effect when the replay passes its sequence.
+        if event.copies.values().any(|copy| copy.had_empty_sequence) {
+            self.replay.due.remove(&index);
+        }
         let event = &self.events[index];
         if was_applied {
             // A replay knows which records may have expired, but takes a dead letter or a waiting event for unapplied.
@@ -464,7 +479,7 @@ impl Oracle {
         } else if event.is_passed() && !is_retried {
             let exception = event.revived_by.or_else(|| self.excuse_revival(event));
             self.fail_unless(exception, Invariant::PassedOver, index, "is applied after the receiver has passed it");
-        } else if !is_retried && !event.is_inherited {
+        } else if !is_retried {
             self.check_order(index);
         }
         self.check_turn(index);
@@ -499,7 +514,7 @@ impl Oracle {
                 self.check_missing(index, stream);
             } else if !event.is_applied && event.is_retried && !event.is_discarded {
                 self.fail(Invariant::Applied, index, "was retried, but never applied");
-            } else if !event.is_applied && !event.is_passed() && !event.is_inherited {
+            } else if !event.is_applied && !event.is_passed() {
                 let exception = self.excuse_skip(event);
                 self.fail_unless(exception, Invariant::Applied, index, "is in the stream, but was never applied");
             }
@@ -508,10 +523,12 @@ impl Oracle {
 
     fn check_missing(&mut self, index: usize, stream: &Stream) {
         let event = &self.events[index];
-        let was_received = event.is_applied || event.is_passed() || event.is_inherited;
+        let was_received = event.is_applied || event.is_passed();
         let is_empty = event.acked_seq.is_some_and(|seq| stream.is_empty_at(seq));
         let is_consumed = self.settings.is_work_queue && was_received && is_empty;
-        if is_consumed {
+        // A store that returns can lack a purged event which a refill had brought back.
+        let is_purged = event.purge.is_some() || (event.was_purged && event.is_reported);
+        if is_consumed || is_purged {
             return;
         }
         let problem = if event.is_reported { "is not in the stream" } else { "is lost, and no loss was reported" };

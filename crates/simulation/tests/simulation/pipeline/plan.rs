@@ -1,7 +1,7 @@
 //! The settings, the events and the faults that a seed generates.
 
 use outboxd_event::Millis;
-use outboxd_inbox::types::UnmatchedPolicy;
+use outboxd_inbox::types::{OnFailedPolicy, UnmatchedPolicy};
 
 use super::super::rng::Rng;
 use super::faults::Fault;
@@ -72,7 +72,7 @@ pub(super) struct Step {
 }
 
 /// The configuration of the stream and the daemons.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Settings {
     pub(super) is_work_queue: bool,
     /// `stream.refill`.
@@ -82,14 +82,52 @@ pub(super) struct Settings {
     pub(super) receiver_starts_at: Millis,
     /// The server's clock minus that of the daemons.
     pub(super) clock_skew: Millis,
-    /// Whether `inbox.on_failed` is `hold`.
-    pub(super) is_hold: bool,
+    /// Whether the sender can see that the server has not restarted.
+    pub(super) shows_restarts: bool,
+    pub(super) on_failed: OnFailedPolicy,
     pub(super) unmatched: UnmatchedPolicy,
     /// `retention.processed`, unless records never expire.
     pub(super) retention: Option<Millis>,
 }
 
 impl Settings {
+    /// The default configuration, whose records outlast a run.
+    pub(super) const DEFAULTS: Self = Self {
+        is_work_queue: false,
+        may_refill: true,
+        is_only_new: false,
+        receiver_starts_at: 0,
+        clock_skew: 0,
+        shows_restarts: true,
+        on_failed: OnFailedPolicy::Auto,
+        unmatched: UnmatchedPolicy::Skip,
+        retention: None,
+    };
+
+    /// Draws the default configuration three times in five.
+    fn draw(rng: &mut Rng) -> Self {
+        use UnmatchedPolicy::{Dead, Skip, Store};
+        let defaults = Self {
+            receiver_starts_at: if rng.one_in(2) { 0 } else { rng.between(0, ACTIVE_TIME / 2) },
+            clock_skew: rng.pick(&[0, 0, -30_000, 30_000]),
+            shows_restarts: !rng.one_in(4),
+            ..Self::DEFAULTS
+        };
+        if rng.between(1, 5) <= 3 {
+            return defaults;
+        }
+        let is_work_queue = rng.one_in(5);
+        Self {
+            is_work_queue,
+            may_refill: !rng.one_in(5),
+            is_only_new: !is_work_queue && rng.one_in(3),
+            on_failed: rng.pick(&[OnFailedPolicy::Auto, OnFailedPolicy::Hold, OnFailedPolicy::Skip]),
+            unmatched: rng.pick(&[Skip, Skip, Store, Dead]),
+            retention: rng.one_in(2).then(|| rng.between(3_000, 12_000)),
+            ..defaults
+        }
+    }
+
     pub(super) fn allows_refill(self) -> bool {
         self.may_refill && !self.is_work_queue
     }
@@ -104,21 +142,10 @@ pub(super) struct SeedPlan {
 
 impl SeedPlan {
     pub(super) fn new(seed: u64) -> Self {
-        use UnmatchedPolicy::{Dead, Skip, Store};
         let mut rng = Rng::new(seed);
-        // The inbox's choices leave the events and the faults of a seed as they are.
+        // The settings and the operator's commands leave the events and the faults of a seed as they are.
         let mut inbox_rng = Rng::new(Rng::new(!seed).next());
-        let is_work_queue = rng.one_in(7);
-        let settings = Settings {
-            is_work_queue,
-            may_refill: !rng.one_in(7),
-            is_only_new: !is_work_queue && rng.one_in(3),
-            receiver_starts_at: if rng.one_in(2) { 0 } else { rng.between(0, ACTIVE_TIME / 2) },
-            clock_skew: rng.pick(&[0, 0, -30_000, 30_000]),
-            is_hold: inbox_rng.one_in(2),
-            unmatched: inbox_rng.pick(&[Skip, Skip, Store, Dead]),
-            retention: inbox_rng.one_in(3).then(|| inbox_rng.between(3_000, 12_000)),
-        };
+        let settings = Settings::draw(&mut inbox_rng);
         let mut steps = Vec::new();
         for _ in 0..rng.between(3, 8) {
             let at = rng.between(0, ACTIVE_TIME);
@@ -140,7 +167,7 @@ impl SeedPlan {
                 add_faults(&mut steps, at, &mut rng);
             }
         }
-        add_commands(&mut steps, settings, &mut inbox_rng);
+        add_commands(&mut steps, &mut inbox_rng);
         Self { seed, settings, steps }
     }
 }
@@ -156,12 +183,8 @@ fn add_burst(steps: &mut Vec<Step>, mut at: Millis, rng: &mut Rng) {
 }
 
 /// Adds an operator's commands at the receiver.
-fn add_commands(steps: &mut Vec<Step>, settings: Settings, rng: &mut Rng) {
-    let mut commands = vec![Fault::Retry, Fault::Retry, Fault::DiscardWaiting];
-    // The new durable of any other inbox would not read the stream again.
-    if !settings.is_only_new && !settings.is_work_queue {
-        commands.push(Fault::Rename);
-    }
+fn add_commands(steps: &mut Vec<Step>, rng: &mut Rng) {
+    let commands = [Fault::Retry, Fault::Retry, Fault::DiscardWaiting, Fault::Rename];
     for _ in 0..rng.between(0, 4) {
         let at = rng.between(ACTIVE_TIME / 4, ACTIVE_TIME);
         let effect = rng.one_in(2).then(|| rng.pick(EffectKind::ALL));

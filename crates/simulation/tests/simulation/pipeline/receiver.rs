@@ -16,7 +16,7 @@ use outboxd_inbox::consumer::{
 use outboxd_inbox::handlers::Handlers;
 use outboxd_inbox::handlers::inboxes::Inbox;
 use outboxd_inbox::rules::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
-use outboxd_inbox::store::{position, replay};
+use outboxd_inbox::store::replay;
 use outboxd_inbox::types::{Backlog, HandlerAction, HandlerRetryPolicy, InboxSettings, MessageMarker, OwnEventsPolicy};
 
 use super::super::daemon::{disk_full, millis};
@@ -63,10 +63,10 @@ struct Session {
 pub(super) fn create_database(seed: u64) -> Database {
     const SQL: &str = "CREATE TABLE IF NOT EXISTS effects (event_id TEXT NOT NULL);
         CREATE TABLE IF NOT EXISTS failing (event_id TEXT PRIMARY KEY);
-        CREATE TABLE IF NOT EXISTS new_letters (event_id TEXT);
+        CREATE TABLE IF NOT EXISTS new_letters (event_id TEXT, reason TEXT);
         CREATE TEMP TRIGGER IF NOT EXISTS observe AFTER INSERT ON inbox_events WHEN NEW.source = 'plant-a' BEGIN
             INSERT INTO effects SELECT NEW.event_id WHERE NEW.state = 'stored';
-            INSERT INTO new_letters SELECT NEW.event_id WHERE NEW.state = 'dead';
+            INSERT INTO new_letters SELECT NEW.event_id, NEW.reason WHERE NEW.state = 'dead';
         END";
     let database = Database::new(seed, START_TIME);
     database.conn().execute_batch(SQL).expect("the tables are created");
@@ -87,7 +87,7 @@ impl Receiver {
             own_source: NAME.into(),
             own_events: OwnEventsPolicy::Skip,
             unmatched: settings.unmatched,
-            hold: settings.is_hold,
+            on_failed: settings.on_failed,
             retry: HandlerRetryPolicy::new(2),
             dedupe_retention: Duration::from_millis(settings.retention.unwrap_or(0).unsigned_abs()),
             handlers: vec![handler(HANDLED_TYPE)],
@@ -155,22 +155,19 @@ impl Simulator {
         let can_start = self.is_server_up() && (self.receiver.open_batches == 0 || self.rng.one_in(2));
         let id = self.next_id();
         let Some(stream) = self.server.stream.as_ref().filter(|_| can_start) else { return self.reconnect_receiver() };
-        let durable = &self.receiver.inbox.settings.durable;
-        let recorded = position::read_progress(self.inbox.conn(), durable).expect("the position is read");
+        let known = session::read_recorded(self.inbox.conn(), &self.receiver.inbox).expect("the position is read");
+        let recorded = known.progress;
         let Start { progress, reason, .. } = self.decide_start(stream, recorded.as_ref());
         let backlog = Backlog { first_seq: stream.first_seq(), last_seq: stream.last_seq };
         let stream_created = stream.created.as_str().into();
         self.receiver.session = Some(Session { id, stream_created, backlog, delivered: None, last_stored_at: None });
         let after = progress.position.acked_seq;
-        if recorded.as_ref() != Some(&progress) {
+        if known.former_durable.is_some() || recorded.as_ref() != Some(&progress) {
             let written = self.inbox.write(|tx| session::write_progress(tx, &self.receiver.inbox, &progress));
             written.expect("the position is written");
         }
         if reason == StartReason::New && self.settings.is_only_new {
             self.oracle.on_began_after(stream, self.server_time());
-        }
-        if reason == StartReason::RolledBack {
-            self.oracle.on_rollback_found(stream, after);
         }
         self.oracle.on_session(stream, after, self.server.restore.is_some());
         self.corrupt_replay();
@@ -219,29 +216,50 @@ impl Simulator {
     }
 
     fn pull(&mut self) {
+        let is_first = self.receiver.session.as_ref().is_some_and(|session| session.last_stored_at.is_none());
+        let is_replaying = is_first && self.running_replay().is_some();
         let (Some(stream), Some(session)) = (&self.server.stream, &mut self.receiver.session) else { return };
         let Some(previous_seq) = session.delivered else { return };
         if self.receiver.open_batches >= MAX_OPEN_BATCHES {
             return;
         }
+        let is_stream_end_empty = previous_seq < stream.last_seq;
         let next = stream.from(previous_seq + 1).take(self.rng.pick(&[1, 3, 16]));
         let messages = Vec::from_iter(next.map(|message| message.inbound.clone()));
         let sequences = Vec::from_iter(messages.iter().map(|message| message.stream_seq));
-        let Some(last) = messages.last() else { return };
-        session.delivered = Some(last.stream_seq);
+        let last = messages.last();
+        // An empty batch ends a replay whose remaining messages have been removed, and then the session.
+        let is_replay_exhausted = last.is_none() && is_replaying;
+        if last.is_none() && !is_replay_exhausted {
+            let id = session.id;
+            if !is_first && is_stream_end_empty {
+                self.after(1_000, id, Self::restart_dry_replay);
+            }
+            return;
+        }
+        session.delivered = last.map(|last| last.stream_seq);
         let batch = InboundBatch {
             stream: STREAM.into(),
             stream_created: session.stream_created.clone(),
             previous_seq,
-            previous_stored_at: session.last_stored_at.replace(last.stored_at),
+            previous_stored_at: last.and_then(|last| session.last_stored_at.replace(last.stored_at)),
             is_unfiltered: true,
             backlog: session.backlog,
             messages: Arc::new(messages),
         };
         let receipt = (session.id, sequences);
         self.receiver.open_batches += 1;
+        if is_replay_exhausted {
+            self.after(100, receipt.0, Self::end_session);
+        }
         self.step_consumer(ConsumerInput::Batch(self.corrupt_batch(batch), receipt));
         self.request_pull();
+    }
+
+    fn restart_dry_replay(&mut self) {
+        if self.running_replay().is_some() {
+            self.end_session();
+        }
     }
 
     fn step_consumer(&mut self, input: ConsumerInput<Receipt>) {
@@ -306,10 +324,11 @@ impl Simulator {
 
     /// Reports the effects of the last transaction to the oracle.
     pub(super) fn observe_effects(&mut self) {
+        let failed = self.query_inbox("SELECT event_id FROM new_letters WHERE reason GLOB 'gave up*'");
         for event_id in self.query_inbox("DELETE FROM new_letters RETURNING event_id") {
             self.log(|| format!("receiver: {event_id} is a dead letter"));
             self.make_handler_succeed(&event_id);
-            self.oracle.on_dead_letter(&event_id);
+            self.oracle.on_dead_letter(&event_id, failed.contains(&event_id));
         }
         for event_id in self.query_inbox("SELECT event_id FROM effects ORDER BY rowid") {
             self.log(|| format!("receiver: applies {event_id}"));

@@ -3,7 +3,8 @@
 
 use outboxd_event::Millis;
 use outboxd_inbox::rules::selection::Selection;
-use outboxd_inbox::types::UnmatchedPolicy;
+use outboxd_inbox::types::{OnFailedPolicy, UnmatchedPolicy};
+use outboxd_store::outbox::checked_stream::CheckedStream;
 
 use super::exceptions::Exception;
 use super::oracle::Invariant;
@@ -17,16 +18,7 @@ const DOWNTIME: Millis = 1_000;
 /// Long enough for both daemons to reconnect and to finish their work.
 const SETTLE_TIME: Millis = 4_000;
 
-const DEFAULTS: Settings = Settings {
-    is_work_queue: false,
-    may_refill: true,
-    is_only_new: false,
-    receiver_starts_at: 0,
-    clock_skew: 0,
-    is_hold: false,
-    unmatched: UnmatchedPolicy::Skip,
-    retention: None,
-};
+const DEFAULTS: Settings = Settings::DEFAULTS;
 
 /// Runs a script with several timings, and checks the invariants. No exception may be needed, except for a loss that
 /// is not refilled.
@@ -56,12 +48,18 @@ impl Simulator {
         self.run_for(SETTLE_TIME);
     }
 
-    fn await_acks(&mut self) {
+    #[track_caller]
+    fn run_until(&mut self, condition: impl Fn(&Self) -> bool) {
         let deadline = self.now + SETTLE_TIME;
-        while self.oracle.events.iter().any(|event| event.acked_seq.is_none()) {
-            assert!(self.now < deadline, "an ack is not recorded");
+        while !condition(self) {
+            assert!(self.now < deadline, "the condition does not hold in time");
             self.run_for(1);
         }
+    }
+
+    #[track_caller]
+    fn await_acks(&mut self) {
+        self.run_until(|simulator| simulator.oracle.events.iter().all(|event| event.acked_seq.is_some()));
     }
 
     fn backup(&self) -> Stream {
@@ -96,20 +94,33 @@ fn event_of_a_stream_that_was_never_checked_is_refilled_when_the_store_returns()
 }
 
 #[test]
-fn hole_below_a_lost_end_is_reported_although_the_sender_crashes() {
-    for crashes_after in [0, DOWNTIME, 2 * DOWNTIME] {
-        run(DEFAULTS, |simulator| {
-            simulator.write_events(&[1, 2, 1, 2], Ordinary);
-            simulator.cut_off(1, DOWNTIME);
-            let stream = simulator.server.stream.as_mut().expect("the stream exists");
-            for message in stream.messages.split_off(&2).values() {
-                simulator.oracle.on_hole(&message.inbound);
-            }
-            simulator.run_for(crashes_after);
-            simulator.crash_sender(DOWNTIME);
-            simulator.write_events(&[1], Ordinary);
-        });
+fn hole_is_refilled_in_order_although_the_sender_crashes() {
+    for lost_end in [0, 1] {
+        for crashes_after in [0, DOWNTIME, 2 * DOWNTIME] {
+            run(DEFAULTS, |simulator| {
+                simulator.crash_receiver(MINUTE);
+                simulator.write_events(&[1, 2, 1, 2], Ordinary);
+                simulator.leave_hole(2, lost_end, DOWNTIME);
+                simulator.run_for(crashes_after);
+                simulator.crash_sender(DOWNTIME);
+                simulator.write_events(&[1, 2], Ordinary);
+                simulator.run_for(SETTLE_TIME);
+                assert!(simulator.oracle.events.iter().all(|event| event.is_in(&simulator.backup())));
+            });
+        }
     }
+}
+
+#[test]
+fn purge_is_not_undone_by_a_restart_a_minute_later() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1, 2], Ordinary);
+        simulator.purge();
+        simulator.run_for(MINUTE);
+        simulator.leave_hole(0, 0, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        assert!(simulator.backup().messages.is_empty());
+    });
 }
 
 #[test]
@@ -287,7 +298,7 @@ fn changed_clock_excuses_only_the_event_whose_place_it_has_shifted() {
 
 #[test]
 fn unmatched_dead_letter_is_retried_after_the_failed_event_before_it() {
-    run(Settings { is_hold: true, unmatched: UnmatchedPolicy::Dead, ..DEFAULTS }, |simulator| {
+    run(Settings { on_failed: OnFailedPolicy::Hold, unmatched: UnmatchedPolicy::Dead, ..DEFAULTS }, |simulator| {
         simulator.write_event(1, Failing);
         simulator.write_events(&[1], Unhandled);
         simulator.receiver.add_handler();
@@ -311,9 +322,38 @@ fn renamed_durable_skips_a_young_refill_of_an_event_whose_record_has_expired() {
 }
 
 #[test]
-fn message_with_a_repeated_time_excuses_the_unread_event_before_it() {
+fn dead_letter_of_a_durable_that_never_had_a_session_is_recognized_in_a_refill() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_event(1, Failing);
+        simulator.run_for(300);
+        simulator.rename_durable(100);
+        simulator.cut_off(1, 2 * SETTLE_TIME);
+        simulator.change_clock(-MINUTE, 2 * SETTLE_TIME);
+        simulator.run_until(|simulator| simulator.oracle.events[0].is_dead);
+        simulator.rename_durable(100);
+        simulator.discard_dead_letters();
+    });
+}
+
+#[test]
+fn returned_store_hides_no_unread_event_whose_record_could_have_expired() {
+    run(Settings { retention: Some(SETTLE_TIME), may_refill: false, ..DEFAULTS }, |simulator| {
+        simulator.write_events(&[1, 2], Ordinary);
+        simulator.crash_receiver(2 * SETTLE_TIME);
+        simulator.write_events(&[3], Ordinary);
+        let store = simulator.backup();
+        simulator.cut_off(1, DOWNTIME);
+        simulator.run_for(DOWNTIME);
+        simulator.publish_foreign(2);
+        simulator.run_for(2 * SETTLE_TIME);
+        simulator.return_store(store, DOWNTIME);
+    });
+}
+
+#[test]
+fn message_with_a_repeated_time_hides_no_unread_event_before_it() {
     let settings = Settings { may_refill: false, ..DEFAULTS };
-    run_with_exceptions(settings, &[(Exception::ChangedClock, Invariant::Applied)], |simulator| {
+    run(settings, |simulator| {
         simulator.write_events(&[1], Ordinary);
         let before_lost_end = simulator.now - DOWNTIME;
         simulator.write_events(&[2, 2, 2], Ordinary);
@@ -327,9 +367,9 @@ fn message_with_a_repeated_time_excuses_the_unread_event_before_it() {
 }
 
 #[test]
-fn message_with_a_repeated_time_excuses_the_passed_event_after_it() {
+fn message_with_a_repeated_time_revives_no_passed_event_after_it() {
     let settings = Settings { may_refill: false, ..DEFAULTS };
-    run_with_exceptions(settings, &[(Exception::ChangedClock, Invariant::PassedOver)], |simulator| {
+    run(settings, |simulator| {
         simulator.write_events(&[1], Ordinary);
         simulator.change_clock(-MINUTE, DOWNTIME);
         simulator.run_for(SETTLE_TIME);
@@ -343,9 +383,9 @@ fn message_with_a_repeated_time_excuses_the_passed_event_after_it() {
 }
 
 #[test]
-fn second_row_of_a_returned_message_is_excused_after_another_rename() {
-    let settings = Settings { is_hold: true, ..DEFAULTS };
-    run_with_exceptions(settings, &[(Exception::RepeatedLoss, Invariant::PassedOver)], |simulator| {
+fn renames_around_two_restores_revive_no_discarded_event() {
+    let settings = Settings { on_failed: OnFailedPolicy::Hold, ..DEFAULTS };
+    run(settings, |simulator| {
         simulator.write_events(&[1, 1], Failing);
         simulator.rename_durable(DOWNTIME);
         for _ in 0..2 {
@@ -363,9 +403,9 @@ fn second_row_of_a_returned_message_is_excused_after_another_rename() {
 }
 
 #[test]
-fn expired_record_excuses_a_waiting_refill_that_a_replay_runs() {
-    let settings = Settings { is_hold: true, retention: Some(SETTLE_TIME), ..DEFAULTS };
-    run_with_exceptions(settings, &[(Exception::ExpiredRecord, Invariant::AppliedOnce); 2], |simulator| {
+fn rename_lets_no_replay_repeat_a_refill_whose_record_has_expired() {
+    let settings = Settings { on_failed: OnFailedPolicy::Hold, retention: Some(SETTLE_TIME), ..DEFAULTS };
+    run(settings, |simulator| {
         simulator.write_events(&[1, 1], Ordinary);
         simulator.run_for(SETTLE_TIME);
         simulator.make_handler_fail("e1");
@@ -373,7 +413,7 @@ fn expired_record_excuses_a_waiting_refill_that_a_replay_runs() {
         simulator.remove_stream();
         simulator.disconnect();
         simulator.run_for(2 * SETTLE_TIME);
-        assert!(simulator.request_replay(&Selection::default()));
+        assert!(!simulator.request_replay(&Selection::default()), "the records have expired, and no refill waits");
         simulator.end_session();
     });
 }
@@ -395,21 +435,24 @@ fn next_session_repeats_the_lost_ack_of_a_work_queue() {
 
 #[test]
 fn handler_that_is_added_during_a_replay_puts_no_event_behind_those_of_a_lost_stream() {
-    run(Settings { is_hold: true, unmatched: UnmatchedPolicy::Dead, may_refill: false, ..DEFAULTS }, |simulator| {
-        simulator.write_event(1, Unhandled);
-        simulator.write_events(&[1, 1], Ordinary);
-        simulator.cut_off(2, DOWNTIME);
-        simulator.run_for(SETTLE_TIME);
-        simulator.request_replay(&Selection::default());
-        simulator.receiver.add_handler();
-        simulator.end_session();
-    });
+    run(
+        Settings { on_failed: OnFailedPolicy::Hold, unmatched: UnmatchedPolicy::Dead, may_refill: false, ..DEFAULTS },
+        |simulator| {
+            simulator.write_event(1, Unhandled);
+            simulator.write_events(&[1, 1], Ordinary);
+            simulator.cut_off(2, DOWNTIME);
+            simulator.run_for(SETTLE_TIME);
+            simulator.request_replay(&Selection::default());
+            simulator.receiver.add_handler();
+            simulator.end_session();
+        },
+    );
 }
 
 #[test]
-fn event_that_returns_at_a_sequence_which_was_passed_as_empty_is_excused() {
+fn event_that_returns_at_a_sequence_which_was_passed_as_empty_is_applied() {
     let settings = Settings { is_work_queue: true, ..DEFAULTS };
-    run_with_exceptions(settings, &[(Exception::EmptySequence, Invariant::Applied)], |simulator| {
+    run(settings, |simulator| {
         simulator.write_events(&[1, 2], Ordinary);
         let consumed = simulator.backup();
         simulator.crash_receiver(MINUTE);
@@ -428,8 +471,9 @@ fn event_that_returns_at_a_sequence_which_was_passed_as_empty_is_excused() {
 #[test]
 fn second_row_of_an_applied_event_keeps_its_turn() {
     let retention = Some(2 * SETTLE_TIME);
-    let settings = Settings { is_hold: true, unmatched: UnmatchedPolicy::Dead, retention, ..DEFAULTS };
-    run_with_exceptions(settings, &[(Exception::ExpiredRecord, Invariant::AppliedOnce); 2], |simulator| {
+    let settings =
+        Settings { on_failed: OnFailedPolicy::Hold, unmatched: UnmatchedPolicy::Dead, retention, ..DEFAULTS };
+    run(settings, |simulator| {
         simulator.write_event(1, Ordinary);
         simulator.write_event(1, Unhandled);
         simulator.write_event(1, Failing);
@@ -442,6 +486,222 @@ fn second_row_of_an_applied_event_keeps_its_turn() {
         simulator.retry_all();
         simulator.run_for(2 * SETTLE_TIME + 2 * DOWNTIME);
         simulator.change_clock(-SETTLE_TIME, DOWNTIME);
+        simulator.remove_stream();
+    });
+}
+
+#[test]
+fn second_row_of_an_event_whose_ack_was_lost_is_excused_after_a_rename() {
+    let settings = Settings { on_failed: OnFailedPolicy::Hold, ..DEFAULTS };
+    run_with_exceptions(settings, &[(Exception::UnrecordedAck, Invariant::PassedOver)], |simulator| {
+        simulator.write_events(&[1], Failing);
+        simulator.server.acks_to_lose = 1;
+        simulator.write_event(1, Failing);
+        simulator.run_for(100);
+        simulator.cut_off(1, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        simulator.rename_durable(DOWNTIME);
+        for _ in 0..2 {
+            simulator.run_for(SETTLE_TIME);
+            simulator.discard_dead_letters();
+            simulator.notify_consumer();
+        }
+    });
+}
+
+#[test]
+fn dead_letter_is_recognized_in_a_stream_that_was_restored_within_the_same_millisecond() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_event(1, Failing);
+        simulator.run_until(|simulator| !simulator.oracle.copies.is_empty());
+        let backup = simulator.backup();
+        // The inbox reads the message before the stream is replaced, and the server's clock stands still meanwhile.
+        let stored_at = simulator.server_time();
+        simulator.run_for(SETTLE_TIME);
+        let clock_skew = simulator.server.clock_skew;
+        simulator.server.clock_skew -= simulator.server_time() - stored_at;
+        simulator.restore(backup, 1_500);
+        simulator.server.clock_skew = clock_skew;
+    });
+}
+
+#[test]
+fn overtaken_event_is_reported_although_the_sender_crashes_at_the_end_of_the_check() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        let backup = simulator.backup();
+        simulator.write_events(&[2], Ordinary);
+        simulator.restore(backup, 5);
+        simulator.run_for(100);
+        simulator.publish_foreign(1);
+        simulator.write_event(2, Ordinary);
+        simulator.await_acks();
+        simulator.disconnect();
+        let created = simulator.backup().created;
+        simulator.run_until(|simulator| {
+            let checked = CheckedStream::read(simulator.outbox.conn()).expect("the record is read");
+            checked.is_some_and(|checked| checked.created == created)
+        });
+        simulator.crash_sender(DOWNTIME);
+    });
+}
+
+#[test]
+fn refill_names_the_stream_of_its_ack_although_a_later_stream_had_the_event() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1], Unhandled);
+        simulator.crash_receiver(MINUTE);
+        simulator.receiver.add_handler();
+        for _ in 0..2 {
+            simulator.restore(simulator.backup(), 5);
+            simulator.disconnect();
+            simulator.run_for(SETTLE_TIME);
+        }
+        simulator.remove_stream();
+        simulator.disconnect();
+    });
+}
+
+#[test]
+fn refill_names_the_stream_of_its_ack_although_a_returned_store_had_another_copy_in_its_place() {
+    run(DEFAULTS, |simulator| {
+        simulator.crash_receiver(SETTLE_TIME + 500);
+        simulator.write_events(&[1], Unhandled);
+        let store = simulator.backup();
+        simulator.remove_stream();
+        simulator.disconnect();
+        simulator.run_for(SETTLE_TIME);
+        simulator.crash_receiver(MINUTE);
+        simulator.receiver.add_handler();
+        // Only the location is left to recognize the event.
+        simulator.query_inbox("DELETE FROM processed_events");
+        simulator.return_store(store, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        simulator.remove_stream();
+        simulator.disconnect();
+    });
+}
+
+#[test]
+fn lookup_takes_no_sequence_from_a_stream_that_was_not_checked() {
+    run(Settings { receiver_starts_at: 3 * SETTLE_TIME, ..DEFAULTS }, |simulator| {
+        simulator.write_events(&[1, 1], Ordinary);
+        let complete = simulator.backup();
+        let mut older = complete.clone();
+        older.cut_off(1);
+        simulator.crash_sender(3 * SETTLE_TIME);
+        simulator.restore(older, 5);
+        simulator.run_for(3 * SETTLE_TIME - 500);
+        // The receiver passes a foreign message at the sequence that the complete backup has for the second event.
+        simulator.publish_foreign(1);
+        simulator.run_for(100);
+        simulator.crash_receiver(MINUTE);
+        let created = simulator.backup().created;
+        simulator.run_until(|simulator| {
+            let checked = CheckedStream::read(simulator.outbox.conn()).expect("the record is read");
+            checked.is_some_and(|checked| checked.created == created)
+        });
+        simulator.restore(complete, 0);
+        simulator.run_for(60);
+        simulator.remove_stream();
+        simulator.disconnect();
+    });
+}
+
+#[test]
+fn store_with_older_messages_revives_no_event_that_was_passed_later() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        let first_store = simulator.backup();
+        simulator.cut_off(1, DOWNTIME);
+        simulator.run_for(DOWNTIME);
+        simulator.publish_foreign(6);
+        let unread_store = simulator.backup();
+        simulator.cut_off(6, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        simulator.write_events(&[1], Unhandled);
+        simulator.receiver.add_handler();
+        // Only the location is left to recognize the event.
+        simulator.query_inbox("DELETE FROM processed_events WHERE event_id NOT LIKE '%:e1'");
+        simulator.crash_sender(2 * SETTLE_TIME);
+        simulator.return_store(first_store, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        simulator.return_store(unread_store, DOWNTIME);
+    });
+}
+
+#[test]
+fn event_that_returns_in_a_hole_which_the_receiver_has_passed_is_applied() {
+    for foreign in [0, 2] {
+        run(Settings { may_refill: false, receiver_starts_at: 3 * SETTLE_TIME, ..DEFAULTS }, |simulator| {
+            simulator.write_events(&[1], Ordinary);
+            let store = simulator.backup();
+            simulator.leave_hole(1, 0, DOWNTIME);
+            simulator.run_for(DOWNTIME);
+            simulator.publish_foreign(foreign);
+            simulator.run_for(2 * SETTLE_TIME);
+            simulator.return_store(store, DOWNTIME);
+        });
+    }
+}
+
+#[test]
+fn hole_in_a_stream_that_was_never_checked_is_refilled() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        simulator.purge();
+        simulator.run_for(MINUTE);
+        simulator.remove_stream();
+        simulator.server.create_stream(simulator.server_time());
+        simulator.write_event(2, Ordinary);
+        simulator.await_acks();
+        simulator.leave_hole(1, 0, DOWNTIME);
+    });
+}
+
+#[test]
+fn purge_that_is_seen_before_the_acks_are_recorded_is_not_undone() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_event(1, Ordinary);
+        simulator.run_until(|simulator| simulator.oracle.events[0].is_applied);
+        simulator.purge();
+        simulator.request_probe();
+        simulator.run_for(SETTLE_TIME);
+        simulator.leave_hole(0, 0, DOWNTIME);
+    });
+}
+
+#[test]
+fn old_event_that_returns_in_a_hole_between_two_read_messages_is_applied() {
+    run(Settings { may_refill: false, retention: Some(SETTLE_TIME), ..DEFAULTS }, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        simulator.crash_receiver(2 * SETTLE_TIME);
+        simulator.write_events(&[2, 3], Ordinary);
+        let store = simulator.backup();
+        simulator.leave_hole(1, 1, DOWNTIME);
+        simulator.run_for(DOWNTIME);
+        simulator.publish_foreign(1);
+        simulator.run_for(2 * SETTLE_TIME);
+        simulator.return_store(store, DOWNTIME);
+    });
+}
+
+#[test]
+fn store_that_is_read_late_hides_no_event_of_its_successor() {
+    run(DEFAULTS, |simulator| {
+        simulator.crash_receiver(SETTLE_TIME);
+        simulator.publish_foreign(2);
+        let older = simulator.backup();
+        simulator.cut_off(2, 200);
+        simulator.run_for(DOWNTIME);
+        simulator.write_event(1, Ordinary);
+        simulator.write_event(2, Ordinary);
+        simulator.await_acks();
+        simulator.crash_sender(MINUTE);
+        simulator.cut_off(1, 200);
+        simulator.run_for(2 * SETTLE_TIME);
+        simulator.return_store(older, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
         simulator.remove_stream();
     });
 }

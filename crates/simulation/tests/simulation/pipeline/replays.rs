@@ -24,6 +24,9 @@ const WAITING_ROWS: &str = r#"SELECT stream_seq || ' ' || (headers_json ->> '$."
 pub(super) struct ExpectedReplay {
     is_again: bool,
     selected: BTreeSet<usize>,
+    event_types: Vec<String>,
+    /// The sequences of the replay that were empty at the command. An earlier store can bring their messages back.
+    empty: BTreeSet<u64>,
     /// The events that had a handler at the command, and have yet to run unless they are discarded or retried.
     pub(super) due: BTreeSet<usize>,
     /// The sequence at which each event has run.
@@ -73,6 +76,9 @@ impl Simulator {
         let handlers = &self.receiver.inbox.settings.handlers;
         let has_handler = |event_type: &str| handlers.iter().any(|(pattern, _)| pattern == event_type);
         self.oracle.on_replay_began(selection, &messages, has_handler);
+        let end = self.running_replay().map_or(0, |replay| replay.end);
+        let is_empty = |seq: &u64| messages.iter().all(|message| message.stream_seq != *seq);
+        self.oracle.replay.empty = (1..=end).filter(is_empty).collect();
         for row in self.query_inbox(WAITING_ROWS) {
             let (seq, event_id) = row.split_once(' ').expect("two columns");
             self.oracle.on_waiting_at_replay(event_id, seq.parse().expect("a sequence"));
@@ -128,7 +134,8 @@ impl Oracle {
         messages: &[InboundMessage],
         has_handler: impl Fn(&str) -> bool,
     ) {
-        let mut expected = ExpectedReplay { is_again: selection.is_again, ..ExpectedReplay::default() };
+        let event_types = selection.event_types.clone();
+        let mut expected = ExpectedReplay { is_again: selection.is_again, event_types, ..ExpectedReplay::default() };
         for message in messages {
             let Some(index) = self.copies.get(&message.stored_at).copied() else { continue };
             let event_type = identify(message).expect("an event").event_type;
@@ -181,7 +188,10 @@ impl Oracle {
         event.is_retried = false;
         event.is_applied &= !self.replay.is_again;
         self.replay.due.remove(&index);
-        if !self.replay.selected.contains(&index) || stays_discarded {
+        let event_type = identify(message).expect("an event").event_type;
+        let has_selected_type = self.replay.event_types.iter().all(|selected| *selected == event_type);
+        let has_returned = has_selected_type && self.replay.empty.contains(&message.stream_seq);
+        if !(self.replay.selected.contains(&index) || has_returned) || stays_discarded {
             self.fail(Invariant::Selected, index, "is replayed, although it is not selected or was discarded");
         }
         if self.replay.has_run.insert(index, message.stream_seq).is_some() {

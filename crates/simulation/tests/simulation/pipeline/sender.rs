@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use outboxd_event::Millis;
+use outboxd_relay::gate::GateInput;
 use outboxd_relay::leader::election::LeaderInput;
 use outboxd_relay::leader::jobs::LeaderJob;
 use outboxd_relay::leader::store::{self, LeadershipClaim};
@@ -17,7 +18,7 @@ use rusqlite::Connection;
 
 use super::super::daemon::Configuration;
 use super::client::Client;
-use super::gate::Gate;
+use super::gate_effects::RunningGate;
 use super::injected_bugs::InjectedBug;
 use super::plan::{EffectKind, EventKind};
 use super::receiver;
@@ -32,7 +33,7 @@ pub(super) struct Sender {
     pub(super) process: Owner,
     pub(super) epoch: Epoch,
     pub(super) client: Client,
-    pub(super) gate: Gate,
+    pub(super) gate: RunningGate,
     /// Whether the daemon has seen that publishing is paused.
     pub(super) is_paused: bool,
     publisher: Option<PublisherStateMachine>,
@@ -94,6 +95,8 @@ impl Simulator {
             PublisherStateMachine::new(0, Partitioning::new(1), epoch, leadership.outbox, settings, is_paused);
         let process = self.next_id();
         self.sender = Sender { process, epoch, is_paused, publisher: Some(publisher), ..Sender::default() };
+        self.on_pause_changed();
+        self.step_gate(GateInput::TookOver(epoch));
         self.soon(process, Self::connect);
     }
 
@@ -153,7 +156,7 @@ impl Simulator {
         let environment = PublisherEnv {
             now,
             monotonic: self.now,
-            connection: &gate.reported,
+            connection: gate.machine.reported(),
             last_ack: *last_ack,
             max_rows_per_write: None,
             tracing_enabled: false,
@@ -189,7 +192,7 @@ impl Simulator {
             PublisherEffect::RecordResults(job) => {
                 self.submit_write(Some(EffectKind::Record), move |simulator| simulator.record_results(&job));
             }
-            PublisherEffect::Publish { generation, requests } => self.publish(generation, requests),
+            PublisherEffect::Publish { generation, requests } => self.publish_through_gate(generation, requests),
             PublisherEffect::LookUp { groups, lookups } => self.look_up(groups, lookups),
             PublisherEffect::CheckStream => self.request_probe(),
             PublisherEffect::AdvanceLastAck(at) => self.sender.last_ack = self.sender.last_ack.max(at),

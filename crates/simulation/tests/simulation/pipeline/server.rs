@@ -1,4 +1,4 @@
-//! A model of a JetStream server whose stream can be lost, cut off, brought back and restored.
+//! A model of a JetStream server whose stream can be lost, cut off, purged, brought back and restored.
 //!
 //! - A stream that is restored from a backup gets a new creation time. Its messages keep their sequences and times.
 //! - The stream is visible while it is restored, and a publish gets "no responders" meanwhile.
@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::message::WireMessage;
+use outboxd_event::jetstream::types::Gaps;
 use outboxd_event::{Millis, time};
 
 use super::simulator::Owner;
@@ -41,6 +42,11 @@ pub(super) struct Stream {
 impl Stream {
     pub(super) fn first_seq(&self) -> u64 {
         self.messages.keys().next().copied().unwrap_or(self.last_seq + 1)
+    }
+
+    pub(super) fn gaps(&self) -> Gaps {
+        let first_seq = self.first_seq();
+        Gaps { first_seq, missing: self.last_seq + 1 - first_seq - self.messages.len() as u64 }
     }
 
     pub(super) fn is_empty_at(&self, seq: u64) -> bool {
@@ -81,6 +87,8 @@ pub(super) struct Server {
     pub(super) restore: Option<Restore>,
     /// The states that the stream had before its losses.
     pub(super) former_stores: Vec<Stream>,
+    /// The messages up to this sequence have come from a backup or an earlier store, and no hole takes them.
+    pub(super) synced_seq: u64,
     pub(super) clock_skew: Millis,
     /// Until this time, a replica without messages often responds to `STREAM.INFO` before the leader.
     pub(super) has_empty_replica_until: Millis,
@@ -98,6 +106,7 @@ impl Server {
             stream: None,
             restore: None,
             former_stores: Vec::new(),
+            synced_seq: 0,
             clock_skew,
             has_empty_replica_until: 0,
             acks_to_lose: 0,
@@ -108,6 +117,7 @@ impl Server {
     /// Creates an empty stream. `now` is the server's time.
     pub(super) fn create_stream(&mut self, now: Millis) {
         self.nanos += 1;
+        self.synced_seq = 0;
         let created = format!("{}{:06}Z", time::rfc3339(now).trim_end_matches('Z'), self.nanos);
         self.stream = Some(Stream { created, messages: BTreeMap::new(), last_seq: 0 });
     }

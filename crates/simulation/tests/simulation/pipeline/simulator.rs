@@ -11,7 +11,7 @@ use super::super::simulator::{START_TIME, trace_line};
 use super::PipelineSimulation;
 use super::faults::Fault;
 use super::injected_bugs::InjectedBug;
-use super::oracle::Oracle;
+use super::oracle::{Invariant, Oracle};
 use super::plan::{ACTIVE_TIME, Action, EffectKind, SeedPlan, Settings, Step};
 use super::receiver::{self, Receiver};
 use super::sender::Sender;
@@ -22,7 +22,7 @@ pub(super) const FAULTS_END: Millis = ACTIVE_TIME + 5_000;
 /// Every event must have been applied within this time.
 pub(super) const RUN_TIME: Millis = FAULTS_END + 75_000;
 
-/// Identifies a process, a connection, a check or a session. Its tasks are dropped when it ends.
+/// Identifies a process, a connection, a job or a session. Its tasks are dropped when it ends.
 pub(super) type Owner = u64;
 /// The owner of tasks that always run. In any field, it means that there is no such process, connection or session.
 pub(super) const NOBODY: Owner = 0;
@@ -103,7 +103,9 @@ impl Simulator {
     pub(super) fn run_to_end(mut self) -> Outcome<PipelineSimulation> {
         self.run_for(RUN_TIME);
         if self.oracle.violation.is_none() {
-            assert_eq!(self.running_replay(), None, "the replay never ends");
+            if self.running_replay().is_some() {
+                self.oracle.fail(Invariant::ReplayedOnce, 0, "or another event keeps the replay from ending");
+            }
             self.oracle.check_end(self.server.stream.as_ref());
         }
         let excused = self.oracle.excused.iter().map(|(exception, invariant, _)| (*exception, *invariant)).collect();
@@ -146,7 +148,7 @@ impl Simulator {
     fn is_alive(&self, owner: Owner) -> bool {
         let Self { sender, receiver, server, .. } = self;
         let owners =
-            [NOBODY, server.process, sender.process, sender.client.generation, sender.gate.check, receiver.process];
+            [NOBODY, server.process, sender.process, sender.client.generation, sender.gate.job, receiver.process];
         owners.contains(&owner) || owner == receiver.session_id()
     }
 

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outboxd_event::Millis;
-use outboxd_tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
+use outboxd_event::time::Clocks;
+use outboxd_tenants::scheduler::{CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
 use outboxd_tenants::types::{Condition, FileNotice, FileState, Inspection, Ownership};
 
 use super::super::rng::Rng;
