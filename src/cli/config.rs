@@ -54,7 +54,8 @@ pub(super) fn check(options: &LoadOptions) -> ConfigCheck {
 
 /// Completes the check of a configuration that has loaded.
 fn check_loaded(loaded: &LoadedConfig) -> ConfigCheck {
-    let mut check = ConfigCheck { valid: true, path: None, errors: Vec::new(), warnings: remarks(&loaded.warnings) };
+    let errors = remarks(&loaded.inbox_errors);
+    let mut check = ConfigCheck { valid: true, path: None, errors, warnings: remarks(&loaded.warnings) };
     if let Err(error) = check.add_queries(loaded) {
         let message = format!("the queries were not checked: {}", chain(&error));
         check.warnings.push(Remark::at(loaded, "capture.database", message));

@@ -318,7 +318,9 @@ pending events. The audit log keeps only the IDs of pending events, so that thei
 A discarded event is never published. Events that are in flight are skipped, as are events that may
 already be in the stream unless you pass --even-if-stored.
 With --webhook, only that webhook gives up the event. Without it, the event is deleted for the
-stream and all webhooks. A request to a webhook that is already in flight may still arrive.
+stream and all webhooks, so an event that has failed at the stream is skipped while it is pending at
+a webhook, unless you pass --even-if-undelivered. A request to a webhook that is already in flight
+may still arrive.
 
 ## webhook list
   outboxd webhook list

@@ -9,7 +9,7 @@ use crate::config::keys::{
     self, Capture, CaptureQuery, CaptureTable, Config, Handler, Http, Inbox, MaxRate, Relay, Webhook,
 };
 use crate::config::value::{Apply, OnFailed};
-use crate::config::{endpoint_url, validate};
+use crate::config::{endpoint_url, normalize, validate};
 use outboxd_capture::declared::{Declarations, QueryDeclaration};
 use outboxd_capture::{CaptureOptions, Image};
 use outboxd_event::backoff::Backoff;
@@ -92,13 +92,22 @@ impl Relay {
 }
 
 impl Webhook {
+    /// Returns the patterns of `event_types`. An entry such as `Shop.Placed, Shop.Paid` can be a .NET type with its
+    /// assembly or a list, so it stands for both.
+    pub(super) fn patterns(&self) -> Vec<String> {
+        let lists = self.event_types.iter().filter(|entry| entry.contains(','));
+        let parts = lists.flat_map(|list| normalize::split_list(list)).map(str::to_owned);
+        self.event_types.iter().cloned().chain(parts).collect()
+    }
+
     /// Returns the settings that decide what is sent and when.
     pub fn settings(&self) -> WebhookSettings {
         let expression = |text: &String| (!text.is_empty()).then(|| text.clone());
         let requests = RequestRate::per(self.max_rate.events.period.duration(), self.max_rate.events.count);
         WebhookSettings {
             name: self.name.clone(),
-            event_types: self.event_types.clone(),
+            url_digest: None,
+            event_types: self.patterns(),
             filter: expression(&self.filter),
             method: self.method.clone(),
             path: expression(&self.path),
@@ -159,6 +168,7 @@ impl Inbox {
                 cert_file: handler.cert_file.clone(),
                 key_file: handler.key_file.clone(),
                 proxy: non_empty(&handler.proxy),
+                timeout: handler.timeout,
             }),
         };
         InboxSettings {
@@ -168,7 +178,7 @@ impl Inbox {
             own_source: source.to_owned(),
             own_events: self.own_events,
             unmatched: self.unmatched,
-            hold: self.on_failed == OnFailed::Hold,
+            on_failed: self.on_failed,
             retry: HandlerRetryPolicy::new(self.max_deliver),
             dedupe_retention: Duration::ZERO,
             handlers: self.handler.iter().map(|handler| (handler.event_type.clone(), action(handler))).collect(),

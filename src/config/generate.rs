@@ -18,8 +18,8 @@ const HEADER: &str = "\
 # connection. Changing a key marked [restart] makes the whole reload fail; restart the daemon instead.
 ";
 
-/// The keys that must stay unset, because their defaults depend on `--webhook` and on `database.path`.
-const DEPENDENT_DEFAULTS: [&str; 2] = ["nats.enabled", "relay.subject"];
+/// The keys that stay unset, because their defaults depend on `--webhook`, on `database.path` and on the handler.
+const DEPENDENT_DEFAULTS: [&str; 3] = ["nats.enabled", "relay.subject", "inbox.on_failed"];
 
 /// Returns the default `config.toml`, which lists every key with its default and description. Tables that are absent by
 /// default are commented out.

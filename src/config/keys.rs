@@ -5,6 +5,7 @@
 //!
 //! Paths in a loaded [`Config`] are absolute.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -21,10 +22,11 @@ use outboxd_capture::Image;
 use outboxd_capture::external::admin::query_check;
 use outboxd_event::backoff::Jitter;
 use outboxd_event::wire::body::BodyFormat;
-use outboxd_inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
+use outboxd_inbox::types::{OnFailedPolicy, OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_relay::webhook::batch::BatchFormat;
 use outboxd_relay::webhook::expression;
 use outboxd_relay::webhook::settings::MethodStatuses;
+use outboxd_relay::webhook::settings::UrlDigest;
 use outboxd_store::sqlite::connection::Synchronous;
 use outboxd_tenants::types::TenantName;
 
@@ -345,6 +347,8 @@ keys! {
         + stream: Stream;
         + relay: Relay;
         + webhooks: Vec<Webhook>;
+        // By webhook. Set only by the daemon, once its clients have read the URLs.
+        + url_digests: BTreeMap<String, UrlDigest>;
         // `[inbox]`, or the first `[[inbox]]` table.
         + inbox: Inbox;
         // The remaining `[[inbox]]` tables.
@@ -551,8 +555,8 @@ keys! {
             },
             "\"billing\"", Hot,
             "Identifies the webhook in commands, logs and metrics. The database stores the webhook's progress under \
-             this name, so a renamed webhook counts as a new webhook. For several webhooks, repeat the table as \
-             [[webhook]].";
+             this name. A webhook that is renamed and keeps its URL keeps its progress. For several webhooks, repeat \
+             the table as [[webhook]].";
         url(Url): String, ENDPOINT_URL, "\"\"", Hot,
             "The HTTP or HTTPS endpoint to which events are posted. Set either url or url_file.";
         url_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
@@ -661,14 +665,14 @@ keys! {
         durable: String, NAME, "\"outboxd\"", Restart,
             "Name of the durable consumer. Each database needs its own durable consumer.";
         name: String, INBOX_NAME, "\"\"", Restart,
-            "Name under which the database stores this inbox's deduplication records and waiting events. If empty, \
-             the value of durable is used. Before you change durable for the first time, set this key to the old value \
-             of durable. Never change it afterwards, or the inbox can apply every event again.";
+            "Name under which the database stores this inbox's position and records. If empty, the value of durable is \
+             used. To rename the durable, set this key to its old name. A new name together with a new durable starts \
+             a new inbox, which applies every event again.";
         filter_subjects: Vec<String>, FILTERS, "[\"events.>\"]", Restart,
             "Subjects to consume. If you add subjects, the inbox continues at its position, without their earlier \
              events. To remove a subject, see docs/consuming/streams.md.";
         deliver: Deliver, Choice(names::<Deliver>), "\"all\"", Restart,
-            "Where a new durable consumer starts: \"all\" reads every stored message, and \"new\" reads only the \
+            "Where a new inbox starts: \"all\" reads every stored message, and \"new\" reads only the \
              messages that arrive later.";
         batch: usize, Count { min: 1, max: 10_000 }, "256", Hot,
             "Number of messages per transaction. The default amortizes the fsync while holding the write lock for \
@@ -685,9 +689,10 @@ keys! {
         unmatched: UnmatchedPolicy, Choice(names::<UnmatchedPolicy>), "\"skip\"", Hot,
             "What to do with events that match no handler: \"skip\" them, \"store\" them, or turn them into dead \
              letters (\"dead\"). Events without an ID or a type always become dead letters.";
-        on_failed: OnFailed, Choice(names::<OnFailed>), "\"skip\"", Hot,
-            "\"skip\" applies the later events of an aggregate that has a dead letter, so a retry applies the dead \
-             letter out of order. \"hold\" blocks those events until the dead letter is retried or discarded.";
+        on_failed: OnFailedPolicy, Choice(names::<OnFailedPolicy>), "\"auto\"", Hot,
+            "By default, a dead letter holds the later events of its aggregate until it is retried or discarded, unless \
+             its event has a \"table\" handler or no handler. With \"hold\", those dead letters hold their aggregates \
+             too. \"skip\" always applies the later events, so a retry applies the dead letter out of order.";
         on_gap(Obsolete): OnGap, Choice(names::<OnGap>), "\"apply\"", Hot,
             "Has no effect and is accepted for compatibility. Events are applied in stream order, regardless of \
              their versions.";
@@ -877,7 +882,8 @@ keys! {
                 check: validate::event_pattern,
             },
             "\"asset.*\"", Hot,
-            "The events that this handler applies: an exact type, a prefix followed by *, or \"*\".";
+            "The events that this handler applies: an exact type, a prefix followed by *, or \"*\". Each handler of an \
+             inbox needs a different value.";
         apply(Required): Apply, Choice(names::<Apply>), "\"assets\"", Hot,
             "\"assets\" updates the example table, \"store\" saves the event in inbox_events, \"sql\" runs \
              statements, \"table\" applies captured changes to a copy of their table, and \"http\" posts the event to \
@@ -916,6 +922,8 @@ keys! {
             "For \"http\": PEM file of the client certificate's private key.";
         proxy(Url): String, PROXY_URL, "\"\"", Hot,
             "For \"http\": HTTP proxy for the requests, as for a webhook.";
+        timeout: Duration, POSITIVE_DURATION, "\"30s\"", Hot,
+            "For \"http\": how long to wait for the response to a request. The event is then sent again.";
     }
 }
 

@@ -120,6 +120,9 @@ pub struct LoadedConfig {
     /// Whether NATS is disabled only because `--webhook` was passed, and not by `nats.enabled = false`.
     pub is_nats_implicitly_disabled: bool,
     pub warnings: Vec<Problem>,
+    /// The errors that stop only one inbox. `config check` and a reload fail, but the daemon starts, because a package
+    /// upgrade restarts it with nobody watching.
+    pub inbox_errors: Vec<Problem>,
     /// A hash of the effective values as 16 hex digits, used to detect changes.
     pub digest: String,
     /// The same for the values in the file alone, which no variable or flag affects. Empty if there is no file.
@@ -291,8 +294,9 @@ fn parse_and_validate(path: &Path, text: &str, options: &LoadOptions) -> Result<
     if is_toml {
         relations::validate(&mut reading, options.has_custom_handlers);
     }
+    let mut inbox_errors = relations::unreachable_handlers(&reading);
     let ConfigParser { config, path, mut problems, mut warnings, keys, is_nats_implicitly_disabled, .. } = reading;
-    problems.iter_mut().chain(&mut warnings).for_each(Problem::shorten);
+    problems.iter_mut().chain(&mut warnings).chain(&mut inbox_errors).for_each(Problem::shorten);
     if !problems.is_empty() {
         problems.sort();
         problems.dedup();
@@ -319,6 +323,7 @@ fn parse_and_validate(path: &Path, text: &str, options: &LoadOptions) -> Result<
         origins,
         is_nats_implicitly_disabled,
         warnings,
+        inbox_errors,
         digest,
         file_digest,
         fingerprints: Vec::new(),

@@ -14,6 +14,7 @@ use crate::config::value::{Manage, OnGap, format_duration};
 use crate::config::{endpoint_url, tenants, validate};
 use outboxd_capture::Image;
 use outboxd_event::jetstream::subject::{SubjectTemplate, overlap};
+use outboxd_inbox::handlers::patterns;
 use outboxd_relay::webhook::batch::BatchFormat;
 use outboxd_relay::webhook::route::Method;
 use outboxd_relay::webhook::settings::{MethodStatuses, matches_event_type};
@@ -51,6 +52,20 @@ pub(super) fn validate(parser: &mut ConfigParser, brings_handlers: bool) {
         report(parser, index, inbox_errors(config, inbox, &taken, brings_handlers), inbox_warnings(config, inbox));
         taken.extend([inbox.durable.as_str(), inbox.name()]);
     }
+}
+
+/// Returns the handlers that would miss their events. See [`LoadedConfig::inbox_errors`](super::LoadedConfig).
+pub(super) fn unreachable_handlers(parser: &ConfigParser) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (index, inbox) in parser.config.inboxes().enumerate() {
+        let location = parser.keys.locations.get(&("inbox.handler", index)).cloned();
+        let location = location.unwrap_or_else(|| Location::WholeFile(parser.path.clone()));
+        for handler in patterns::find_unreachable(inbox.handler.iter().map(|handler| handler.event_type.as_str())) {
+            problems.push(Problem { location: location.clone(), message: handler.to_string() });
+        }
+    }
+    problems.truncate(MAX_PROBLEMS);
+    problems
 }
 
 /// Adds violations to the parser. Keys of a repeated table refer to the table at `index`.
@@ -329,7 +344,7 @@ fn image_warnings(webhook: &Webhook, tables: &[CaptureTable]) -> Vec<Violation> 
 fn receives(webhook: &Webhook, table: &CaptureTable) -> bool {
     let prefix = if table.r#type.is_empty() { &table.name } else { &table.r#type };
     // The declaration may spell the table's name in another case than the schema, which names the events.
-    let patterns = Vec::from_iter(webhook.event_types.iter().map(|pattern| pattern.to_ascii_lowercase()));
+    let patterns = Vec::from_iter(webhook.patterns().iter().map(|pattern| pattern.to_ascii_lowercase()));
     let prefix = prefix.to_ascii_lowercase();
     let changes = ["created", "updated", "deleted", "snapshot"];
     changes.iter().any(|change| matches_event_type(&patterns, &format!("{prefix}.{change}")))
@@ -509,14 +524,7 @@ fn inbox_warnings(config: &Config, inbox: &Inbox) -> Vec<Violation> {
         let message = "inbox.on_gap has no effect; events are applied in stream order, regardless of their versions";
         violations.push((&["inbox.on_gap"], message.into()));
     }
-    for (index, handler) in inbox.handler.iter().enumerate() {
-        if inbox.handler[..index].iter().any(|earlier| earlier.event_type == handler.event_type) {
-            let message = format!(
-                "the second handler for \"{}\" is never reached, because the first one handles the same events",
-                handler.event_type
-            );
-            violations.push((&["inbox.handler"], message));
-        }
+    for handler in &inbox.handler {
         if let Some(warning) =
             plain_http_warning(&handler.url, handler.ca_file.is_some() || handler.cert_file.is_some())
         {

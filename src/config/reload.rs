@@ -61,7 +61,11 @@ fn summarize_handlers(old: &[Handler], new: &[Handler]) -> String {
     let removed = old.iter().filter(|handler| !has_type(new, handler)).map(|handler| ("removed", handler));
     let describe = |(change, handler): (&str, &Handler)| format!("{change} {}", quoted(&handler.event_type));
     let parts = Vec::from_iter(differing.chain(removed).map(describe));
-    if parts.is_empty() { "reordered".into() } else { parts.join(", ") }
+    match parts.is_empty() {
+        true if new.len() < old.len() => "removed a handler with a repeated event_type".into(),
+        true => "reordered".into(),
+        false => parts.join(", "),
+    }
 }
 
 /// The changes that a reload would apply, in file order.

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use crate::config::endpoint_url;
 use crate::limits::SOCKET_PATH;
 use outboxd_event::jetstream::subject::{SubjectTemplate, check_filter};
+use outboxd_inbox::handlers::patterns;
 use outboxd_relay::webhook::expression;
 
 /// Validates `source`. It is part of the message ID header, which loses control characters and surrounding white space.
@@ -214,12 +215,10 @@ pub(super) fn webhook_name(text: &str) -> Result<(), String> {
 
 /// Validates an entry of a webhook's `event_types`.
 pub(super) fn event_type_pattern(text: &str) -> Result<(), String> {
-    match text {
-        "" => Err("an entry is empty".into()),
-        _ if text == ">" || text.ends_with(".>") => Err("'>' is a wildcard only in NATS subjects; use '*'".into()),
-        _ if text.contains(',') => Err("an entry contains a comma".into()),
-        _ => Ok(()),
+    if text.is_empty() {
+        return Err("an entry is empty".into());
     }
+    patterns::check(text).map_err(|mistake| mistake.to_string())
 }
 
 /// Validates a webhook's `filter` or `body`, which may be empty.

@@ -11,7 +11,7 @@ use crate::config::rate::Rate;
 use outboxd_capture::Image;
 use outboxd_event::backoff::Jitter;
 use outboxd_event::wire::body::BodyFormat;
-use outboxd_inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
+use outboxd_inbox::types::{OnFailedPolicy, OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_relay::webhook::batch::BatchFormat;
 use outboxd_relay::webhook::settings::MethodStatuses;
 use outboxd_store::sqlite::connection::Synchronous;
@@ -67,11 +67,11 @@ impl Handler {
         values.filter(|(key, value)| Self::is_set(key, value)).collect()
     }
 
-    /// Returns false for an empty text and for the default of a flag, which are valid with every kind of handler.
+    /// Returns false for an empty text and for the default of a flag or a duration, which are valid with every kind of handler.
     pub(super) fn is_set(key: &Key<Self>, value: &Value) -> bool {
         match value {
             Value::Text(text) => !text.is_empty(),
-            Value::Bool(flag) => flag.to_string() != key.default,
+            Value::Bool(_) | Value::Duration(_) => value.to_string() != key.default,
             _ => true,
         }
     }
@@ -284,6 +284,7 @@ choices! {
     BatchFormat { Array = "array", Ndjson = "ndjson" }
     Jitter { Full = "full", None = "none" }
     OwnEventsPolicy { Skip = "skip", Apply = "apply" }
+    OnFailedPolicy { Auto = "auto", Hold = "hold", Skip = "skip" }
     UnmatchedPolicy { Skip = "skip", Store = "store", Dead = "dead" }
 }
 

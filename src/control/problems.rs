@@ -34,7 +34,6 @@ pub(crate) use detection::{LATE_SECONDS, STARTUP_SECONDS};
 pub(super) use detection::{Problem, find};
 pub(crate) use diagnosis::{Diagnosis, merge};
 pub(super) use facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
-pub(crate) use inbox::{unread_history, unread_history_advice};
 pub(crate) use outbox::backlog;
 use outboxd_admin::reports::statistics::DatabaseStats;
 

@@ -108,6 +108,9 @@ pub(crate) enum Request {
         /// Discard the event even if the stream may already have stored it.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         even_if_stored: bool,
+        /// Discard an event that has failed at the stream even if it is pending at a webhook.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        even_if_undelivered: bool,
         /// Keep only the IDs in the audit log, so that the space of the events is freed.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_backlog: bool,
@@ -374,6 +377,7 @@ mod tests {
                 ids: vec!["a\nb".into()],
                 reason: "why".into(),
                 even_if_stored: false,
+                even_if_undelivered: false,
                 is_backlog: false,
                 dry_run: true,
             },

@@ -167,7 +167,7 @@ fn config_toml_sets_every_effective_key_except_handlers_webhooks_and_dependent_d
         .iter()
         .filter(|key| is_in_defaults(key) && key.attribute != Attribute::Obsolete)
         .map(|key| key.path)
-        .filter(|path| !["inbox.handler", "nats.enabled", "relay.subject"].contains(path))
+        .filter(|path| !["inbox.handler", "inbox.on_failed", "nats.enabled", "relay.subject"].contains(path))
         .collect();
     assert_eq!(set, all);
 }
@@ -209,8 +209,8 @@ fn every_field_of_the_configuration_is_a_key() {
     fields.retain(|field| !KEYS.iter().any(|key| key.path == field));
     assert_eq!(
         fields,
-        ["tenant", "pattern_path", "webhooks", "more_inboxes", "capture.table", "capture.query"],
-        "only the fields of `for_tenant` and the lists of repeated tables may lack a key"
+        ["tenant", "pattern_path", "webhooks", "url_digests", "more_inboxes", "capture.table", "capture.query"],
+        "only derived fields and the lists of repeated tables may lack a key"
     );
 }
 

@@ -238,6 +238,7 @@ fn http_handler_may_use_https_and_other_hosts() {
         cert_file: file("c"),
         key_file: file("k"),
         proxy: Some("env".into()),
+        timeout: Duration::from_secs(30),
     };
     assert_eq!(loaded.config.inbox.settings("a").handlers, [("*".to_owned(), HandlerAction::Http(target))]);
     assert_eq!(loaded.warnings, []);
@@ -271,6 +272,7 @@ fn invalid_handlers_are_rejected() {
         ),
         ("event_type = '*'\napply = 'store'\ntable = 't'", "4:9: ", "table is only valid with apply = \"table\""),
         ("event_type = '*'\napply = 'table'\nforeign_keys = false", "4:16: ", "only valid with apply = \"sql\""),
+        ("event_type = '*'\napply = 'store'\ntimeout = '1m'", "4:11: ", "timeout is only valid with apply = \"http\""),
         ("event_type = '*'\napply = 'store'\nca_file = 'c'", "4:11: ", "ca_file is only valid with apply = \"http\""),
         (
             "event_type = \"*\"\napply = \"store\"\nurl = \"http://[::1]\"",
@@ -282,4 +284,13 @@ fn invalid_handlers_are_rejected() {
         assert_one(&problems(&handler(lines)), place, &[fragment]);
     }
     assert_one(&problems("[inbox.handler]\nevent_type = \"*\"\n"), "1:1: ", &["[[inbox.handler]]", "not a table"]);
+}
+
+#[test]
+fn http_handler_has_a_timeout() {
+    for (line, seconds) in [("", 30), ("timeout = '2m'", 120)] {
+        let loaded = parse(&handler(&format!("event_type = '*'\n{HTTP_HANDLER}/a\"\n{line}"))).unwrap();
+        let handlers = loaded.config.inbox.settings("shop").handlers;
+        assert!(matches!(&handlers[0].1, HandlerAction::Http(target) if target.timeout.as_secs() == seconds));
+    }
 }

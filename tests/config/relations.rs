@@ -85,13 +85,28 @@ fn questionable_combinations_are_warnings() {
     let longer = format!("{inbox}[[inbox.handler]]\nevent_type = \"asset.*\"\napply = \"assets\"\n");
     assert_eq!(warnings(&longer), [""; 0], "the longest prefix wins regardless of order");
     let cases = [
-        (format!("{inbox}[[inbox.handler]]\nevent_type = \"a*\"\napply = \"assets\"\n"), "never reached"),
         (format!("{inbox}[retention]\nprocessed = \"1h\"\n"), "is applied twice"),
         (format!("{inbox}[relay]\nenabled = false\n[stream]\nsubjects = [\"x.>\"]\n"), "nothing in stream.subjects"),
     ];
     for (text, fragment) in cases {
         assert_one(&warnings(&text), "", &[fragment]);
     }
+}
+
+#[test]
+fn handler_that_would_miss_its_events_is_an_error_of_its_inbox_alone() {
+    let errors = |patterns: [&str; 2]| {
+        let handlers =
+            patterns.map(|pattern| format!("[[inbox.handler]]\nevent_type = '{pattern}'\napply = 'store'\n"));
+        let loaded = parse(&format!("[inbox]\nenabled = true\n{}", handlers.concat())).unwrap();
+        assert_eq!(loaded.warnings, []);
+        Vec::from_iter(loaded.inbox_errors.iter().map(ToString::to_string))
+    };
+    let location = format!("{}:3:1: ", crate::PATH);
+    assert_one(&errors(["a*", " a* "]), &location, &["two handlers have the event_type \"a*\""]);
+    assert_one(&errors(["a*", "order.#"]), &location, &["\"order.#\"", "use '*'"]);
+    assert_one(&errors(["a,b", "c"]), &location, &["\"a,b\"", "comma"]);
+    assert_eq!(errors(["Envelope<Placed>", "Shop.OrderPlaced, Shop"]), [""; 0]);
 }
 
 #[test]

@@ -51,6 +51,10 @@ fn changed_handlers_are_named_without_their_sql() {
 
     let reordered = with_handlers(&[("gone", "SELECT 3"), ("kept", "SELECT 1"), ("fixed", "SELECT 2")]);
     assert_eq!(config::diff(&old, &reordered).changed[0].to_string(), "inbox.handler: reordered");
+
+    let single = with_handlers(&[("kept", "SELECT 1")]);
+    let repeated = with_handlers(&[("kept", "SELECT 1"), ("kept", "SELECT 2")]);
+    assert!(config::diff(&repeated, &single).changed[0].to_string().contains("removed a handler"));
 }
 
 #[test]

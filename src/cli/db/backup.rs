@@ -14,7 +14,7 @@ use crate::cli::tenants::selection;
 use crate::cli::{CliError, render, verify};
 use crate::control::protocol::Request;
 use crate::control::status::Status;
-use crate::daemon::restore_gate;
+use crate::daemon::restore_check;
 use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::backup::{self, BackupReport};
@@ -130,7 +130,7 @@ fn compare_with_stream(context: &Context, candidate: &PreparedRestore) -> Result
     let file = &candidate.file;
     let source = direct::read(file, |conn| context.source(conn))?;
     let compared =
-        verify::runtime()?.block_on(restore_gate::compare_file(context.config(), file, &source, &context::actor()));
+        verify::runtime()?.block_on(restore_check::compare_file(context.config(), file, &source, &context::actor()));
     Ok(match compared {
         Ok(None) if candidate.is_merged => "the stream has no later events than the restored file".into(),
         Ok(None) if candidate.has_later_events => {

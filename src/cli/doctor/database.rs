@@ -6,6 +6,7 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use crate::cli::context::{self, Context};
+use crate::cli::control;
 use crate::cli::doctor::processes::OtherProcess;
 use crate::cli::render::{bytes, duration};
 use crate::config::{Apply, Checkpoint, Config};
@@ -85,8 +86,8 @@ fn read(context: &Context) -> Result<(Vec<Finding>, Option<DatabaseDiagnostics>)
         Some(caution) => Finding::warn("database", caution, "move the database to a local disk"),
     }];
     findings.extend(check::run_checks(&conn, Some(CHECK_TIMEOUT))?);
-    let durables: Vec<&str> = context.config().inboxes().map(|inbox| inbox.durable.as_str()).collect();
-    let diagnostics = match diagnostics::collect(&conn, path, &durables, context::now()) {
+    let inboxes = control::inboxes(context, &conn);
+    let diagnostics = match inboxes.and_then(|inboxes| diagnostics::collect(&conn, path, &inboxes.0, context::now())) {
         Ok(diagnostics) => Some(diagnostics),
         // The queries need a missing table or index, which has been reported already.
         Err(_) if findings.iter().any(|f| f.level == Level::Fail) => None,
@@ -294,7 +295,7 @@ mod tests {
             growth,
             newest: None,
             has_only_our_tables: false,
-            positions: Vec::new(),
+            positions: Default::default(),
         }
     }
 

@@ -155,21 +155,21 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
 
 fn configuration(options: &LoadOptions) -> (Vec<Finding>, Option<LoadedConfig>) {
     const NAME: &str = "configuration";
+    let fix = |place: &Location| match place {
+        Location::Unknown => format!("{} > config.toml", suggest!(ConfigDefault)),
+        place => format!("correct {place}, then run `{}`", suggest!(ConfigCheck)),
+    };
+    let fail = |p: &Problem| Finding::fail(NAME, p.message.clone(), fix(&p.location));
     match config::load(options) {
         Ok(loaded) => {
             let warn = |p: &Problem| Finding::warn(NAME, p.message.clone(), format!("correct {}", p.location));
-            let mut found: Vec<Finding> = loaded.warnings.iter().map(warn).collect();
+            let mut found: Vec<Finding> = loaded.inbox_errors.iter().map(fail).collect();
+            found.extend(loaded.warnings.iter().map(warn));
             if found.is_empty() {
                 found.push(Finding::ok(NAME, loaded.display_path()));
             }
             (found, Some(loaded))
         }
-        Err(problems) => {
-            let fix = |place: &Location| match place {
-                Location::Unknown => format!("{} > config.toml", suggest!(ConfigDefault)),
-                place => format!("correct {place}, then run `{}`", suggest!(ConfigCheck)),
-            };
-            (problems.0.iter().map(|p| Finding::fail(NAME, p.message.clone(), fix(&p.location))).collect(), None)
-        }
+        Err(problems) => (problems.0.iter().map(fail).collect(), None),
     }
 }

@@ -8,7 +8,6 @@ use crate::cli::context::{self, Context};
 use crate::cli::render::{bytes, duration};
 use crate::cli::verify;
 use crate::config::{Config, Inbox, Manage};
-use crate::control::problems;
 use crate::control::status::Status;
 use crate::nats::connect::Rejected;
 use crate::nats::consume::PullSettings;
@@ -19,7 +18,7 @@ use outboxd_admin::maintenance::check::Finding;
 use outboxd_admin::reports::diagnostics::{self, DatabaseDiagnostics};
 use outboxd_core::maintenance::direct;
 use outboxd_event::jetstream::subject::SubjectFields;
-use outboxd_inbox::rules::start::Progress;
+use outboxd_inbox::rules::start::Recorded;
 use outboxd_store::sqlite::error::chain;
 use outboxd_store::suggest;
 
@@ -109,12 +108,13 @@ async fn check_server(
     if config.relay.enabled {
         check_relay(context, diagnostics, &inspector, findings).await;
     }
-    for (index, inbox) in config.inboxes().enumerate().filter(|(_, inbox)| inbox.enabled) {
-        let position = diagnostics.and_then(|diagnostics| diagnostics.positions.get(index)?.as_ref());
+    for inbox in config.inboxes().filter(|inbox| inbox.enabled) {
+        let recorded = diagnostics.and_then(|diagnostics| diagnostics.positions.get(&inbox.durable));
+        let recorded = recorded.cloned().unwrap_or_default();
         let source = diagnostics.map_or(config.source.as_str(), |diagnostics| effective_source(config, diagnostics));
         let settings = PullSettings::new(config, inbox, source);
         let (consumer, drops_owner) =
-            tokio::join!(check_consumer(settings, position, &inspector), inspector.drops_consumer_owner(inbox));
+            tokio::join!(check_consumer(settings, &recorded, &inspector), inspector.drops_consumer_owner(inbox));
         findings.push(consumer);
         findings.extend(drops_owner.then(|| unprotected_durable(inbox)));
     }
@@ -345,11 +345,11 @@ fn effective_source<'a>(config: &'a Config, diagnostics: &'a DatabaseDiagnostics
     if config.source.is_empty() { &diagnostics.counts.source } else { &config.source }
 }
 
-async fn check_consumer(settings: PullSettings, position: Option<&Progress>, inspector: &Inspector) -> Finding {
+async fn check_consumer(settings: PullSettings, recorded: &Recorded, inspector: &Inspector) -> Finding {
     const NAME: &str = "inbox";
     let inbox = settings.inbox.clone();
     let durable = format!("durable {} on {}", inbox.durable, inbox.stream);
-    match inspector.diagnose_consumer(settings, position).await {
+    match inspector.diagnose_consumer(settings, recorded).await {
         Err(error) if inspector.has_permission_errors() => Finding::fail(NAME, error.to_string(), PERMISSIONS_FIX),
         Err(error) => {
             let fix = "if the server responds to other requests in time, correct inbox.stream or inbox.domain";
@@ -367,11 +367,6 @@ async fn check_consumer(settings: PullSettings, position: Option<&Progress>, ins
                 inbox.filter_subjects
             ),
             format!("set inbox.filter_subjects = {subjects:?}, or a part of those subjects, and restart the daemon"),
-        ),
-        Ok(ConsumerDiagnostics::HistoryUnread { until_seq }) => Finding::warn(
-            NAME,
-            format!("{durable}: {}", problems::unread_history(until_seq)),
-            problems::unread_history_advice(&inbox.durable),
         ),
         Ok(ConsumerDiagnostics::Missing) => {
             Finding::ok(NAME, format!("{durable} does not exist yet; the daemon will create it"))

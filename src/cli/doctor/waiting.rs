@@ -3,6 +3,7 @@
 use crate::cli::context::{self, Context};
 use crate::cli::control;
 use crate::cli::render::duration;
+use crate::config::Config;
 use crate::control::problems::LATE_SECONDS;
 use crate::control::status::skipped_hint;
 use crate::telemetry::humanize::count;
@@ -28,15 +29,21 @@ pub(super) fn check(context: &Context, diagnostics: &DatabaseDiagnostics) -> Vec
             browse::groups(conn, &control::inboxes(context, conn)?, &WaitingFilter::default(), context::now())
         };
         match direct::read(context.database(), read) {
-            Ok(waiting) => findings.extend(judge(&waiting)),
+            Ok(waiting) => findings.extend(judge(&waiting, late_seconds(context.config()))),
             Err(error) => findings.push(Finding::fail(NAME, chain(&error), suggest!(DbCheck).to_string())),
         }
     }
     findings
 }
 
+/// Returns the age at which a queued event is late. It leaves time for the slowest request, and for one before it.
+fn late_seconds(config: &Config) -> f64 {
+    let handlers = config.inboxes().flat_map(|inbox| &inbox.handler);
+    handlers.map(|handler| 2.0 * handler.timeout.as_secs_f64()).fold(LATE_SECONDS, f64::max)
+}
+
 /// Returns what to do about a group, or `None` if waiting is normal or another group is the cause.
-fn remedy(group: &WaitingGroup) -> Option<String> {
+fn remedy(group: &WaitingGroup, late_seconds: f64) -> Option<String> {
     let first = group.first;
     match group.cause {
         WaitCause::Handler => Some(format!(
@@ -48,7 +55,7 @@ fn remedy(group: &WaitingGroup) -> Option<String> {
         WaitCause::DeadLetter => {
             Some(format!("retry or discard the dead letters that `{list}` shows", list = suggest!(InboxList)))
         }
-        WaitCause::Delivery | WaitCause::Due if group.age_seconds.is_some_and(|age| age > LATE_SECONDS) => {
+        WaitCause::Delivery | WaitCause::Due if group.age_seconds.is_some_and(|age| age > late_seconds) => {
             Some(format!(
                 "see `{status}`: the inbox must be enabled and running, and the application must accept requests",
                 status = suggest!(Status)
@@ -58,8 +65,8 @@ fn remedy(group: &WaitingGroup) -> Option<String> {
     }
 }
 
-fn judge(WaitingGroups { events, groups }: &WaitingGroups) -> Vec<Finding> {
-    let stuck = groups.iter().filter_map(|group| Some((group, remedy(group)?)));
+fn judge(WaitingGroups { events, groups }: &WaitingGroups, late_seconds: f64) -> Vec<Finding> {
+    let stuck = groups.iter().filter_map(|group| Some((group, remedy(group, late_seconds)?)));
     let describe = |(group, fix): (&WaitingGroup, String)| {
         let WaitingGroup { events, event_type, handler, reason, age_seconds, .. } = group;
         let handler = handler.as_ref().map_or_else(|| "no handler".into(), |handler| format!("handler {handler}"));

@@ -94,7 +94,7 @@ catalog! {
     Unwritable: "unwritable", Unwritable, FAIL, Check::new("database", Fail), Some(Stalled);
     Locked: "locked", Locked, WARN, Check::new("write lock", Warn), None;
     LockedLong: "locked_long", Locked, FAIL, Check::new("write lock", Warn), Some(Stalled);
-    NatsUnavailable: "nats_unavailable", Nats, FAIL, Check::probed("nats", Warn), None;
+    NatsUnavailable: "nats_unavailable", Nats, FAIL, Check::probed("nats", Warn), Some(Stalled);
     StreamLostEvents: "stream_lost_events", Nats, FAIL, Check::new("published events", Warn), Some(Warning);
     StreamUnchecked: "stream_unchecked", Nats, WARN, Check::new("stream checks", Warn), Some(Warning);
     DiskLow: "disk_low", Disk, FAIL, Check::new("disk", Warn), None;
@@ -147,10 +147,10 @@ catalog! {
     // A restore has taken back changes to captured tables that the stream has.
     ResyncDue: "resync_due", Capture, WARN, Check::new("copies", Warn), Some(Warning);
 
+    InboxRefused: "inbox_refused", Inbox, FAIL, Check::probed("inbox", Fail), None;
+    InboxFull: "inbox_full", Inbox, FAIL, Check::new("waiting inbound events", Fail), None;
     InboxDisconnected: "inbox_disconnected", Inbox, WARN, Check::probed("inbox", Warn), None;
     InboxWaiting: "inbox_waiting", Inbox, WARN, Check::probed("waiting inbound events", Warn), None;
-    // A new database has continued at the position of a lost one.
-    InboxHistoryMissing: "inbox_history_missing", Inbox, WARN, Check::probed("inbox", Warn), None;
     InboxReplayStopped: "inbox_replay_stopped", Inbox, WARN, Check::new("inbox replay", Warn), None;
     DeadLetters: "dead_letters", DeadLetters, WARN, Check::new("inbound dead letters", Warn), None;
     // The count never returns to zero, so it would stay in `status` for good.

@@ -5,7 +5,7 @@ use super::catalog::ProblemKind::{self, *};
 use super::description::Description;
 use super::facts::{Facts, TenantFacts, WebhookFacts};
 use super::{capture, database, disks, inbox, outbox, tenants, webhooks};
-use crate::control::status::{Status, TenantProblem, TenantsStatus, WebhookStatus};
+use crate::control::status::{DurableStatus, Status, TenantProblem, TenantsStatus, WebhookStatus};
 use crate::telemetry::shared_status::{
     CaptureLog, ConsumerState, ConsumerStatus, DaemonState, LastReload, RelayRole, WebhookState,
 };
@@ -223,6 +223,11 @@ fn find_in_tenant<'a>(tenant: &'a TenantFacts<'a>, found: &mut Found<'a>) {
 
 fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Found<'a>) {
     let problems = facts.problems;
+    // The tenants share a connection, whose state does not show that one of them has to wait.
+    let is_connection_usable = facts.status.is_none_or(|status| status.nats.can_publish());
+    if is_connection_usable && facts.outbox.pending > 0 {
+        found.add_if(NatsUnavailable, present(&problems.relay_blocked), outbox::relay_blocked);
+    }
     find_delay(facts, found);
     // Without a stream, the outbox's failed events are those of the webhooks.
     let is_summary = !facts.has_stream && facts.webhooks.iter().any(|webhook| webhook.backlog.failed > 0);
@@ -332,13 +337,18 @@ fn find_in_inbox<'a>(status: &'a Status, found: &mut Found<'a>) {
     let Status { inbox, nats, relay, .. } = status;
     let is_starting = status.uptime_seconds < STARTUP_SECONDS;
     let is_interrupted = inbox.durables.iter().any(|durable| match durable.consumer.state {
-        ConsumerState::Pulling | ConsumerState::Standby => false,
+        ConsumerState::Pulling | ConsumerState::Standby | ConsumerState::Refused => false,
         ConsumerState::Failing => true,
         ConsumerState::Starting | ConsumerState::Waiting => !is_starting,
         ConsumerState::Unknown => {
             !durable.consumer.reason.is_empty() && !is_starting && relay.role != RelayRole::Standby
         }
     });
+    for DurableStatus { counts, consumer } in &inbox.durables {
+        if consumer.state == ConsumerState::Refused {
+            found.add(InboxRefused, || inbox::refused(&counts.durable, &consumer.reason));
+        }
+    }
     // An outage of NATS is not reported a second time.
     if is_interrupted && (nats.connected || relay.role == RelayRole::Off) {
         found.add(InboxDisconnected, || inbox::disconnected(&inbox.reason));
@@ -350,12 +360,12 @@ fn find_in_inbox<'a>(status: &'a Status, found: &mut Found<'a>) {
             true => inbox::held(&durable.counts.durable, reason),
             false => inbox::waiting(events, Some(&durable.counts.durable), reason),
         };
-        found.add_if(InboxWaiting, present(&durable.consumer.trouble), describe);
-        found.add_if(StreamUnchecked, present(&durable.consumer.stream_unchecked), outbox::stream_unchecked);
-        let until = durable.consumer.unread_until_seq;
-        if until > 0 {
-            found.add(InboxHistoryMissing, move || inbox::history_missing(&durable.counts.durable, until));
+        if durable.consumer.full {
+            found.add(InboxFull, || inbox::full(&durable.counts.durable, &durable.consumer.trouble));
+        } else {
+            found.add_if(InboxWaiting, present(&durable.consumer.trouble), describe);
         }
+        found.add_if(StreamUnchecked, present(&durable.consumer.stream_unchecked), outbox::stream_unchecked);
         // A daemon that has a consumer for the durable continues the replay, and so does the next one to start.
         let is_unused = status.pid.is_some() && durable.consumer == ConsumerStatus::default();
         let stopped = durable.counts.replay.as_ref().filter(|replay| is_unused || !replay.interrupted.is_empty());

@@ -13,6 +13,16 @@ pub(super) fn disconnected(reason: &str) -> Description {
     Description::with_fix("The inbox is not receiving messages", reason, fix)
 }
 
+/// The `reason` includes the remedy.
+pub(super) fn refused(durable: &str, reason: &str) -> Description {
+    Description::new("The inbox applies no events", format!("{durable}: {reason}"))
+}
+
+pub(super) fn full(durable: &str, reason: &str) -> Description {
+    let fix = format!("fix the causes that `{}` shows, and retry or discard the dead letters", suggest!(InboxList));
+    Description::with_fix("The inbox has stopped, because too many events wait", &format!("{durable}: {reason}"), &fix)
+}
+
 pub(super) fn waiting(events: u64, durable: Option<&str>, reason: &str) -> Description {
     let headline = match events {
         0 => "The inbox is blocked".into(),
@@ -25,24 +35,6 @@ pub(super) fn waiting(events: u64, durable: Option<&str>, reason: &str) -> Descr
 pub(super) fn held(durable: &str, reason: &str) -> Description {
     let fix = format!("see `{}`", suggest!(InboxList));
     Description::with_fix("Dead letters hold their aggregates", &format!("{durable}: {reason}"), &fix)
-}
-
-pub(super) fn history_missing(durable: &str, until_seq: u64) -> Description {
-    let cause = format!("{durable}: {}", unread_history(until_seq));
-    Description::with_fix("The inbox lacks earlier events", &cause, &unread_history_advice(durable))
-}
-
-/// Says why an inbox lacks the messages up to a sequence.
-pub(crate) fn unread_history(until_seq: u64) -> String {
-    format!("the messages up to sequence {until_seq} went to an earlier database with the same source")
-}
-
-pub(crate) fn unread_history_advice(durable: &str) -> String {
-    format!(
-        "if the tables already have them or do not need them, set inbox.deliver = \"new\" and restart; to apply them \
-         after the later ones, set inbox.name = \"{durable}\" unless it is set, choose a new inbox.durable, and \
-         restart; to apply all in order, see docs/consuming/streams.md#a-lost-database"
-    )
 }
 
 pub(super) fn replay_stopped(durable: &str, replay: &ReplayStatus) -> Description {

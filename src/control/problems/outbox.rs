@@ -6,9 +6,9 @@ use crate::control::status::PauseEnd;
 use crate::control::status::RelayStatus;
 use crate::telemetry::humanize::{count, count_with, duration};
 use crate::telemetry::shared_status::{NatsStatus, loss_remedy};
-use outboxd_admin::refill::state_machine::LossKind;
 use outboxd_admin::reports::statistics::{OutboxCounts, Retries};
 use outboxd_event::Millis;
+use outboxd_relay::refill::state_machine::LossKind;
 use outboxd_store::suggest;
 
 pub(super) fn nats_unavailable(nats: &NatsStatus) -> Description {
@@ -23,12 +23,13 @@ pub(super) fn nats_unavailable(nats: &NatsStatus) -> Description {
         .in_doctor(format!("the daemon cannot publish{reason}"), format!("{fix}; the daemon retries automatically"))
 }
 
+pub(super) fn relay_blocked(why: &str) -> Description {
+    let nats = NatsStatus { connected: true, reason: why.to_owned(), ..NatsStatus::default() };
+    nats_unavailable(&nats).in_list(format!("publishing is blocked: {why}"))
+}
+
 pub(super) fn stream_lost_events(why: &str, kind: LossKind) -> Description {
-    let headline = match kind {
-        LossKind::Certain | LossKind::MaybeConsumed => "The stream has lost events",
-        LossKind::MaybeDeleted => "The stream may have lost events",
-    };
-    Description::with_fix(headline, &format!("the {why}"), &loss_remedy(kind))
+    Description::with_fix("The stream has lost events", &format!("the {why}"), &loss_remedy(kind))
 }
 
 pub(super) fn stream_unchecked(why: &str) -> Description {

@@ -6,9 +6,9 @@ use super::peers::{Peers, Profile};
 use crate::control::problems::{self, Facts, ParkedFacts, Problem, ProblemKind, TenantFacts, WebhookFacts};
 use crate::control::status::{PauseEnd, Status, TenantProblem, TenantSummary, TenantWebhook};
 use crate::telemetry::shared_status::{DatabaseProblems, LiveDatabaseStatus, ParkedAggregate, SharedDatabaseStatus};
-use outboxd_admin::refill::state_machine::LossKind;
 use outboxd_admin::reports::statistics::{Damage, DatabaseStats, OutboxCounts, WebhookBacklog};
 use outboxd_event::{Millis, time};
+use outboxd_relay::refill::state_machine::LossKind;
 use outboxd_store::suggestion::Target;
 use outboxd_tenants::departures;
 use outboxd_tenants::inspect::SchemaWarning;
@@ -58,12 +58,17 @@ pub(super) struct Remembered {
     stream_lost: String,
     stream_loss_kind: LossKind,
     stream_unchecked: String,
+    relay_blocked: String,
 }
 
 impl Remembered {
     /// Returns the problems that outlast the opening.
     pub(super) fn problems(&self) -> DatabaseProblems {
-        let mut problems = DatabaseProblems { stream_unchecked: self.stream_unchecked.clone(), ..Default::default() };
+        let mut problems = DatabaseProblems {
+            stream_unchecked: self.stream_unchecked.clone(),
+            relay_blocked: self.relay_blocked.clone(),
+            ..Default::default()
+        };
         problems.set_stream_loss(self.stream_lost.clone(), self.stream_loss_kind);
         problems
     }
@@ -119,6 +124,7 @@ impl Entry {
             stream_lost: live.problems.stream_lost.clone(),
             stream_loss_kind: live.problems.stream_loss_kind(),
             stream_unchecked: live.problems.stream_unchecked.clone(),
+            relay_blocked: live.problems.relay_blocked.clone(),
         };
         self.remembered = (remembered != Remembered::default()).then(|| Box::new(remembered));
     }

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::LiveTenants;
 use crate::telemetry::attempts::AttemptLog;
 use crate::telemetry::heartbeat::LoopMonitor;
-use outboxd_admin::refill::state_machine::LossKind;
 use outboxd_admin::reports::statistics::Retries;
 use outboxd_capture::external::admin::read_only::Unattended;
 use outboxd_capture::inline::backfill::missed::MissedChanges;
@@ -20,8 +19,8 @@ use outboxd_capture::inline::health::CaptureHealth;
 use outboxd_event::Millis;
 use outboxd_event::jetstream::types::ConnectionState;
 use outboxd_relay::publisher::batch_tuner::PublishMode;
+use outboxd_relay::refill::state_machine::LossKind;
 use outboxd_store::suggest;
-use outboxd_store::suggestion::{Target, Tenants};
 use outboxd_tenants::inspect::SchemaWarning;
 use outboxd_tenants::types::TenantName;
 
@@ -100,9 +99,9 @@ pub struct ConsumerStatus {
     pub to_post: u64,
     /// Why the most recent waiting event is delayed, or why the database is not writable. Empty if there is no problem.
     pub trouble: String,
-    /// The messages up to this stream sequence went to an earlier database with the same source, although
-    /// `inbox.deliver` is `all`. 0 if there are none.
-    pub unread_until_seq: u64,
+    /// The inbox has stopped, because too many events are waiting. Absent if it has not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub full: bool,
     /// Which safety check the inbox has skipped because the server refuses to read the stream. Absent if it has skipped
     /// none.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -118,6 +117,11 @@ impl ConsumerStatus {
     pub(crate) fn disconnect(&mut self) {
         self.connected = false;
         self.lag = None;
+    }
+
+    pub(crate) fn refuse(&mut self, reason: String) {
+        self.state = ConsumerState::Refused;
+        self.reason = reason;
     }
 
     pub(crate) fn stand_by(&mut self) {
@@ -138,6 +142,8 @@ pub enum ConsumerState {
     /// Another daemon is pulling from the same durable consumer.
     Waiting,
     Failing,
+    /// It applies nothing until an operator acts, because it could skip or repeat events with its settings.
+    Refused,
     /// It is not running, or the daemon is of another version.
     #[default]
     #[serde(other)]
@@ -223,13 +229,13 @@ pub struct DatabaseProblems {
     /// Whether consumers may have finished the lost events, because the stream removes what they acknowledge.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stream_lost_is_queue: bool,
-    /// Whether the loss is only possible, because somebody may have deleted the messages instead.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub stream_lost_is_uncertain: bool,
     /// Which safety checks the relay has skipped because the server refuses to read the stream. Absent if it has skipped
     /// none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stream_unchecked: String,
+    /// Why this database may not use a working connection to NATS. Known only inside the daemon, for its tenants.
+    #[serde(skip)]
+    pub relay_blocked: String,
     /// Changes to captured tables that have no event.
     pub uncaptured: String,
     /// Captured tables that have changed and that the daemon may not update (`capture.restore = false`).
@@ -253,17 +259,10 @@ impl DatabaseProblems {
     pub(crate) fn set_stream_loss(&mut self, why: String, kind: LossKind) {
         self.stream_lost = why;
         self.stream_lost_is_queue = kind == LossKind::MaybeConsumed;
-        self.stream_lost_is_uncertain = kind == LossKind::MaybeDeleted;
     }
 
     pub(crate) fn stream_loss_kind(&self) -> LossKind {
-        if self.stream_lost_is_queue {
-            LossKind::MaybeConsumed
-        } else if self.stream_lost_is_uncertain {
-            LossKind::MaybeDeleted
-        } else {
-            LossKind::Certain
-        }
+        if self.stream_lost_is_queue { LossKind::MaybeConsumed } else { LossKind::Certain }
     }
 }
 
@@ -432,29 +431,21 @@ impl LiveDatabaseStatus {
 
 /// Says what to do about events that the stream has lost, and that the daemon does not publish again by itself.
 pub(crate) fn loss_remedy(kind: LossKind) -> String {
-    const END: &str = "this report ends once that event is published again, or is older than retention.published";
     let repair = suggest!(Verify, "--repair");
     match kind {
         LossKind::Certain => {
-            format!("run `{repair}` to publish them again, after any newer events of their aggregates; {END}")
+            format!(
+                "run `{repair}` to publish them again, after any newer events of their aggregates; the outbox keeps \
+                 them until then; to accept the loss instead, set stream.refill = false, and this report ends once \
+                 they are older than retention.published"
+            )
         }
         LossKind::MaybeConsumed => {
             let replay = suggest!(EventsReplay, "--from", "TIME", "--as-new-msg-id");
             format!(
                 "the stream removes consumed messages, so only the events that were not consumed yet are lost; run \
                  `{replay}` with the time of the oldest of those, and expect repeats of any later events that were \
-                 finished; {END}"
-            )
-        }
-        LossKind::MaybeDeleted => {
-            // A tenant whose latest event is in the hole has no report of its own.
-            let all_tenants = Target::for_tenants(Tenants::All);
-            let verify = suggest!(Verify).render(&all_tenants);
-            let repair = repair.render(&all_tenants);
-            format!(
-                "a power failure at the server can leave such a hole; run `{verify}` to list the missing events, and \
-                 unless they were deleted on purpose, `{repair}` to publish them again, after any newer events of \
-                 their aggregates; do the same for every other daemon that publishes to the stream; {END}"
+                 finished; this report ends once that event is published again, or is older than retention.published"
             )
         }
     }

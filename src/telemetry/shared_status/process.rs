@@ -188,7 +188,9 @@ pub(super) mod tests {
             duplicate_window: Duration::ZERO,
             server_version: String::new(),
             replicas: 1,
+            replica_shortage: None,
             round_trip: Duration::ZERO,
+            store: Default::default(),
         };
         ConnectionState::Up { generation, capabilities: Arc::new(capabilities), unconfirmed_outage }
     }

@@ -17,12 +17,10 @@ use super::super::support::{World, eventually, query_column, s, standby_node};
 use super::Chaos;
 use super::operators::start_after_restore;
 
-/// Both inboxes use `on_failed = "hold"`, because the test checks the order in which events are applied.
 const INBOXES: &str = r#"
 [[inbox]]
 enabled = true
 durable = "state"
-on_failed = "hold"
 max_deliver = 2
 [[inbox.handler]]
 event_type = "asset.*"
@@ -36,7 +34,6 @@ sql = """INSERT INTO parts VALUES (:aggregate_id, json_extract(:data, '$.n'))
 [[inbox]]
 enabled = true
 durable = "effects"
-on_failed = "hold"
 max_deliver = 2
 [[inbox.handler]]
 event_type = "*"

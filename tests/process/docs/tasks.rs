@@ -68,7 +68,6 @@ apply = "store"
 [[inbox]]
 enabled = true
 durable = "totals"
-on_failed = "hold"
 [[inbox.handler]]
 event_type = "order.placed"
 apply = "sql"

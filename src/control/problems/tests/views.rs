@@ -74,6 +74,9 @@ impl Scene {
             NatsUnavailable => {
                 process.nats.connected = false;
                 process.nats.reason = why();
+                // A tenant has this problem only if its own events wait.
+                database.problems.relay_blocked = why();
+                counts.outbox.pending = 1;
             }
             StreamLostEvents => database.problems.stream_lost = why(),
             StreamUnchecked => database.problems.stream_unchecked = why(),
@@ -123,10 +126,11 @@ impl Scene {
             InboxDisconnected => {
                 database.inboxes = vec![ConsumerStatus { state: ConsumerState::Failing, ..Default::default() }];
             }
-            InboxWaiting => counts.waiting.reason = why(),
-            InboxHistoryMissing => {
-                database.inboxes = vec![ConsumerStatus { unread_until_seq: 7, ..Default::default() }]
+            InboxRefused => {
+                database.inboxes = vec![ConsumerStatus { state: ConsumerState::Refused, ..Default::default() }];
             }
+            InboxFull => database.inboxes = vec![ConsumerStatus { full: true, trouble: why(), ..Default::default() }],
+            InboxWaiting => counts.waiting.reason = why(),
             InboxReplayStopped => {
                 let replay = Some(ReplayStatus { interrupted: why(), ..Default::default() });
                 counts.durables = vec![DurableCounts { replay, ..Default::default() }];

@@ -119,14 +119,12 @@ fn widen_filter(pipeline: &mut Pipeline) {
     site.restart();
 }
 
-/// Gives the inbox a new durable while events arrive. The owner may forget `inbox.name`.
+/// Gives the inbox a new durable while events arrive.
 fn rename_durable(pipeline: &mut Pipeline) {
     let index = choose_inbox(pipeline);
     pipeline.commit(60);
     let site = &mut pipeline.sites[index];
-    if pipeline.rng.random_bool(0.5) {
-        site.node.set("inbox.name", site.name);
-    }
+    site.node.set("inbox.name", site.name);
     site.durable.push('2');
     site.node.set("inbox.durable", site.durable.as_str());
     site.restart();
