@@ -162,6 +162,13 @@ impl RetentionClass {
         })
     }
 
+    /// Returns the statement that deletes a row. It leaves the webhooks to their trigger, unless that is missing.
+    fn delete_for(self, conn: &Connection) -> Result<&'static str> {
+        let queries = self.queries_for(conn)?;
+        let is_protected = self == RetentionClass::Published && webhooks::is_backlog_protected(conn)?;
+        Ok(if is_protected { self.queries().delete } else { queries.delete })
+    }
+
     fn queries(self) -> RetentionQueries {
         match self {
             RetentionClass::Published => RetentionQueries {
@@ -319,7 +326,7 @@ pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Resul
     if class == RetentionClass::Processed && own_records::is_replaying(tx)? {
         return Ok(DeleteResult { deleted: 0, processed: ids.len() });
     }
-    let mut statement = tx.prepare_cached(class.queries_for(tx)?.delete).step("delete expired rows")?;
+    let mut statement = tx.prepare_cached(class.delete_for(tx)?).step("delete expired rows")?;
     let started = Instant::now();
     let mut removed = DeleteResult::default();
     let mut newest_record = None;

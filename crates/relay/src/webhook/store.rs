@@ -126,6 +126,7 @@ pub fn register(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>], has_s
             meta::WEBHOOK_URL.of(&webhook.name).set(tx, digest)?;
         }
     }
+    webhooks::protect_backlog(tx)?;
     for webhook in list(tx)?.iter().filter(|webhook| webhook.is_configured && webhook.is_starting) {
         if !meta::WEBHOOK_RENAMED.of(&webhook.name).exists(tx)? {
             start::step(tx, webhook)?;

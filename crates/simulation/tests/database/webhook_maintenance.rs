@@ -345,6 +345,36 @@ fn trigger_is_added_to_an_earlier_database_and_restored_by_the_repair() {
 }
 
 #[test]
+fn migration_can_drop_the_webhook_tables_of_a_database_that_never_had_a_webhook() {
+    for has_daemon_run in [false, true] {
+        let db = TestDb::new();
+        std::fs::remove_file(&db.path).unwrap();
+        Connection::open(&db.path).unwrap().execute_batch(&schema::script()).unwrap();
+        if has_daemon_run {
+            db.register(&[], true).unwrap();
+        }
+        db.emit("a");
+        db.publish_to_stream();
+        db.run("DROP TABLE outboxd_webhooks; DROP TABLE outboxd_webhook_deliveries");
+        db.run("CREATE TABLE new_users (id); ALTER TABLE new_users RENAME TO users");
+        assert_eq!(db.clean_up(), "");
+    }
+}
+
+#[test]
+fn retention_keeps_an_event_that_was_queued_after_its_scan() {
+    for migration in ["", "DROP TRIGGER outboxd_keep_undelivered"] {
+        let db = TestDb::with_stream(&["billing"]);
+        db.emit("abc");
+        db.publish_to_stream();
+        db.advance("billing", 2, &[1]);
+        db.run(migration);
+        db.write(|tx| retention::delete(tx, RetentionClass::Published, &[1, 2, 3]));
+        assert_eq!(db.list("SELECT seq FROM outbox_events ORDER BY seq"), "1,3", "{migration}");
+    }
+}
+
+#[test]
 fn dropped_index_is_restored_and_the_deliveries_stay() {
     let db = TestDb::with_stream(&["billing"]);
     db.emit("ab");
@@ -433,8 +463,11 @@ fn only_the_schema_script_creates_the_tables_in_advance() {
     std::fs::remove_file(&db.path).unwrap();
     Connection::open(&db.path).unwrap().execute_batch(&schema::script()).unwrap();
     let version = schema::cookie(&db.conn()).unwrap();
-    assert!(!db.register(&["billing"], true).unwrap());
+    assert!(!db.register(&[], true).unwrap());
     assert_eq!(schema::cookie(&db.conn()).unwrap(), version);
+    assert!(!db.register(&["billing"], true).unwrap());
+    assert!(webhooks::is_backlog_protected(&db.conn()).unwrap());
+    assert_eq!(schema::cookie(&db.conn()).unwrap(), version + 1, "the first webhook adds only its trigger");
     assert_eq!(db.problems(), []);
 }
 

@@ -145,7 +145,7 @@ pub fn write_meta(tx: &Transaction<'_>, source: &str, origin: &str) -> Result<()
 pub fn script() -> String {
     let statement = |object: &ddl::SchemaObject| format!("{};\n\n", object.sql);
     let objects: String = ddl::objects().map(statement).collect();
-    let webhooks: String = webhooks::OBJECTS.iter().map(statement).collect();
+    let webhooks: String = webhooks::without_trigger().iter().map(statement).collect();
     format!(
         "-- the tables of outboxd {program} (schema version {version}); SQLite 3.35 or newer\n\
          PRAGMA journal_mode = WAL;\nBEGIN IMMEDIATE;\n\n\

@@ -54,6 +54,9 @@ pub const DELIVERIES: SchemaObject = table(
 /// Makes a DELETE skip the published events that a webhook is owed, or that have failed at one. Applications often have
 /// a job that deletes published rows, and with a stream that status says nothing about the webhooks.
 ///
+/// SQLite cannot delete an event or rename any table while a trigger names a table that is gone. Only a database that
+/// has had a webhook therefore gets the trigger: see [`protect_backlog`].
+///
 /// Only `*` is special in `event_types`, so GLOB's other wildcards are escaped. An unreadable list matches every event.
 const KEEP_UNDELIVERED: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_keep_undelivered BEFORE DELETE ON outbox_events
@@ -93,7 +96,7 @@ pub fn exist(conn: &Connection) -> Result<bool> {
 }
 
 /// Returns the objects that this database should have: all of them once it has had the tables, and otherwise none.
-/// The database of an earlier release is complete without the trigger, until [`create`] adds it.
+/// The database is complete without the trigger until [`protect_backlog`] adds it.
 pub fn expected(conn: &Connection) -> Result<&'static [SchemaObject]> {
     if !were_created(conn)? {
         return Ok(&[]);
@@ -102,7 +105,8 @@ pub fn expected(conn: &Connection) -> Result<&'static [SchemaObject]> {
     Ok(if had_trigger { OBJECTS } else { without_trigger() })
 }
 
-fn without_trigger() -> &'static [SchemaObject] {
+/// Returns the tables and their indexes.
+pub(super) fn without_trigger() -> &'static [SchemaObject] {
     &OBJECTS[..OBJECTS.len() - 1]
 }
 
@@ -172,22 +176,38 @@ pub fn rewind(tx: &Transaction<'_>, position: i64) -> Result<()> {
     tx.execute(POSITIONS, [position]).and_then(|_| tx.execute(ROWS, [position])).map(drop).step("rewind the webhooks")
 }
 
-/// Creates the objects that are missing, and returns whether that included a table.
+/// Creates the tables and indexes that are missing, and returns whether that included a table.
 ///
 /// # Errors
 /// Dropped tables are left to `db init`, which tells the operator what was lost. See [`exist_unless_dropped`].
 pub fn create(tx: &Transaction<'_>) -> Result<bool> {
     let existed = exist_unless_dropped(tx)?;
-    // A migration that has dropped the trigger may create it again, so restoring it is left to the delayed repair.
-    let objects = if meta::WEBHOOK_TRIGGER.exists(tx)? { without_trigger() } else { OBJECTS };
-    for object in objects {
+    for object in without_trigger() {
         if super::stored_sql(tx, object.name)?.is_none() {
             tx.execute_batch(object.sql).step("create the webhook tables")?;
         }
     }
     meta::WEBHOOK_TABLES.set(tx)?;
-    meta::WEBHOOK_TRIGGER.set(tx)?;
     Ok(!existed)
+}
+
+/// Adds the trigger that keeps undelivered events, once the tables have a webhook.
+pub fn protect_backlog(tx: &Transaction<'_>) -> Result<()> {
+    const STEP: &str = "create the trigger of the webhooks";
+    // A migration that has dropped the trigger may create it again, so restoring it is left to the delayed repair.
+    if meta::WEBHOOK_TRIGGER.exists(tx)? || !tx.exists("SELECT 1 FROM outboxd_webhooks", []).step(STEP)? {
+        return Ok(());
+    }
+    if !is_backlog_protected(tx)? {
+        tx.execute_batch(KEEP_UNDELIVERED.sql).step(STEP)?;
+    }
+    meta::WEBHOOK_TRIGGER.set(tx)
+}
+
+/// Returns whether the trigger that keeps undelivered events exists.
+pub fn is_backlog_protected(conn: &Connection) -> Result<bool> {
+    const SQL: &str = "SELECT 1 FROM sqlite_master WHERE name = ?1";
+    conn.exists(SQL, [KEEP_UNDELIVERED.name]).step("read the schema")
 }
 
 /// Deletes the row of an event, even if a webhook has not reached it yet. The caller has deleted its deliveries.

@@ -196,6 +196,7 @@ fn take_webhook_progress(tx: &Transaction<'_>, replaced: &Connection, revived: &
     webhooks::create(tx)?;
     transfer::replace_table(tx, replaced, webhooks::WEBHOOKS.name)?;
     transfer::replace_table(tx, replaced, webhooks::DELIVERIES.name)?;
+    webhooks::protect_backlog(tx)?;
     meta::take(tx, replaced, meta::WEBHOOK_PREFIX)?;
     let shortened: Vec<(String, AggregateKey)> =
         tx.fetch_all(DROP_UNREADABLE, [], |row| Ok((row.get(0)?, rows::key(row, 1)?))).step(STEP)?;
