@@ -188,7 +188,7 @@ impl GatedBroker {
         }
     }
 
-    /// Tells the gate about the acks among these results.
+    /// Notifies the gate of the acks among these results.
     ///
     /// A request that is not sent completes within [`PublishSender::send`], while the gate is locked. It has no ack.
     fn observe(&self, completions: &[PublishCompletion]) {

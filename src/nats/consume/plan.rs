@@ -377,7 +377,7 @@ pub(in crate::nats) fn plan_session(
     })
 }
 
-/// Tells the operator that a renamed durable reads nothing again.
+/// Returns the warning that a renamed durable reads nothing again.
 fn rename_warning(inbox: &Inbox, known: &Recorded, after: u64) -> Option<String> {
     let former = known.former_durable.as_ref()?;
     let stream = &known.progress.as_ref()?.position.stream;

@@ -65,15 +65,15 @@ fn predecessors_above(conn: &Connection, seq: Seq, version: i64) -> Result<Vec<S
     Ok(found)
 }
 
-/// Follows the consecutive versions from a row down to `floor`. Returns up to `limit` rows that were inserted later.
-fn later_rows(conn: &Connection, seq: Seq, floor: i64, limit: usize) -> rusqlite::Result<Vec<Seq>> {
+/// Follows the consecutive versions from a row down to `lower_bound`. Returns up to `limit` rows that were inserted later.
+fn later_rows(conn: &Connection, seq: Seq, lower_bound: i64, limit: usize) -> rusqlite::Result<Vec<Seq>> {
     const SQL: &str = "SELECT lower.seq, e.aggregate_version - lower.aggregate_version
         FROM outbox_events e CROSS JOIN outbox_events lower
         WHERE e.seq = ?1 AND lower.aggregate_type = e.aggregate_type AND lower.aggregate_id = e.aggregate_id
             AND lower.aggregate_version > ?2 AND lower.aggregate_version < e.aggregate_version
         ORDER BY lower.aggregate_version DESC";
     let mut statement = conn.prepare_cached(SQL)?;
-    let mut lower_rows = statement.query([seq, floor])?;
+    let mut lower_rows = statement.query([seq, lower_bound])?;
     let mut later = Vec::new();
     let mut earlier = 0;
     let mut distance = 1;
@@ -122,9 +122,9 @@ pub(super) fn arrange(conn: &Connection, rows: &[(Seq, i64)]) -> Result<Vec<Seq>
             continue;
         }
         // The versions up to the last one already have their places.
-        let floor = if last_version < version { last_version } else { 0 };
-        if version.saturating_sub(1) > floor {
-            let found = predecessors_above(conn, seq, floor)?;
+        let lower_bound = if last_version < version { last_version } else { 0 };
+        if version.saturating_sub(1) > lower_bound {
+            let found = predecessors_above(conn, seq, lower_bound)?;
             arranged.extend(found.into_iter().filter(|seq| moved.insert(*seq)));
         }
         arranged.push(seq);
