@@ -87,8 +87,10 @@ impl Oracle {
         let copies = || event.copies.values();
         // Only a refill names the places of the other copies.
         let has_read_refill = copies().any(|copy| copy.is_refill && !copy.reached_in.is_empty());
-        // After a rollback alone, the checkpoints and the records decide.
-        let is_judged_by_time = self.was_replaced || has_read_refill || event.was_skipped_as_old;
+        // After a rollback alone, the checkpoints and the records decide. The first checkpoint is where the receiver began.
+        let precedes_checkpoints = copies().any(|copy| copy.stream_seq < self.began_after);
+        let is_judged_by_time =
+            self.was_replaced || has_read_refill || event.was_skipped_as_old || precedes_checkpoints;
         let looks_old = self.losses > 0 && is_judged_by_time && copies().any(|copy| copy.repeats_time);
         let has_shifted_place = has_read_refill && copies().any(|copy| copy.has_shifted_place);
         let has_ambiguous_place = has_read_refill && copies().any(|copy| self.has_ambiguous_place(copy));

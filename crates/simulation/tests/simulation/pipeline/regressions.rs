@@ -150,6 +150,23 @@ fn deliver_new_notices_a_rollback_before_its_first_message() {
 }
 
 #[test]
+fn repeated_time_hides_only_the_events_at_sequences_from_before_the_receiver_began() {
+    let settings = Settings { is_only_new: true, may_refill: false, receiver_starts_at: 10_000, ..DEFAULTS };
+    run_with_exceptions(settings, &[(Exception::ChangedClock, Invariant::Applied)], |simulator| {
+        simulator.write_events(&[1, 1], Ordinary);
+        simulator.run_for(SETTLE_TIME);
+        simulator.crash_receiver(MINUTE);
+        simulator.cut_off(2, DOWNTIME);
+        simulator.change_clock(-MINUTE, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        simulator.write_events(&[2, 3, 4], Ordinary);
+        simulator.run_for(MINUTE);
+        let applied = Vec::from_iter(simulator.oracle.events.iter().map(|event| event.is_applied));
+        assert_eq!(applied, [false, false, false, true, true]);
+    });
+}
+
+#[test]
 fn second_rollback_before_the_next_message_is_noticed() {
     for is_work_queue in [false, true] {
         run(Settings { is_work_queue, may_refill: false, ..DEFAULTS }, |simulator| {
