@@ -7,13 +7,14 @@ use crate::apply::retries::{self, LetterOutcome, Obstacle};
 use crate::commands::waiting::RetryState;
 use crate::handlers::copier::{Copier, Gap};
 use crate::handlers::inboxes::Inboxes;
-use crate::store::given_up;
 use crate::store::messages::{self, MessageDetails, OVERTAKEN, StoredMessage};
 use crate::store::replay::{self, Replay};
+use crate::store::{durables, given_up};
 use crate::types::Disposition;
 use outboxd_event::inbound::identity::identify;
 use outboxd_event::{Millis, text};
 use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::suggest;
 
 /// The result of retrying a dead letter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -29,8 +30,8 @@ pub struct DeadLetterRetry {
 /// handler fails again, the row stays dead with the new reason.
 ///
 /// # Errors
-/// Returns [`StoreError::NotFound`] if there is no such row, [`StoreError::Refused`] if it is not dead or a replay has
-/// yet to reach it, or a database error.
+/// Returns [`StoreError::NotFound`] if there is no such row, [`StoreError::Refused`] if it is not dead, its inbox has
+/// no position or a replay has yet to reach it, or a database error.
 pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> Result<DeadLetterRetry> {
     let letter = messages::load(tx, id)?;
     let StoredMessage { state, durable, stream, message, .. } = &letter;
@@ -42,6 +43,14 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> R
             "inbound message {id} was received by the durable consumer {durable:?}, which is no longer configured"
         ))
     })?;
+    // The new inbox may turn out to be the old one, which would then lack the event's record.
+    if !inbox.unclaimed.is_empty() && durables::holder(tx, &inbox.settings)?.is_none() {
+        return Err(StoreError::Refused(format!(
+            "inbound message {id} was received by the durable consumer {durable:?}, and the inbox that replaces it has \
+             not started; if you have renamed the durable, set inbox.name as `{status}` says",
+            status = suggest!(Status)
+        )));
+    }
     let is_ahead = |replay: Replay| (replay.cursor + 1..=replay.end).contains(&message.stream_seq);
     if replay::read_running(tx, &inbox.settings)?.is_some_and(is_ahead) {
         return Err(StoreError::Refused(format!(

@@ -90,6 +90,21 @@ fn position_is_unclaimed_only_while_no_inbox_has_its_name() {
 }
 
 #[test]
+fn dead_letter_is_not_retried_while_a_renamed_inbox_lacks_its_name() {
+    let mut fixture = Fixture::new(settings("hub", "hub"));
+    fixture.apply(vec![event(1, "a", 200)]);
+    fixture.restart_with(&[("second", "second")]);
+    let inboxes = Inboxes::new(&fixture.conn, vec![settings("second", "second")], &Handlers::new(), &TableCopier);
+    let tx = fixture.conn.transaction().unwrap();
+    let refused = dead_letters::retry(&tx, &inboxes.unwrap(), 1, 0).unwrap_err();
+    assert!(refused.to_string().contains("set inbox.name"), "{refused}");
+    drop(tx);
+
+    fixture.rename("hub", "second");
+    assert!(fixture.retry_dead_letter(1).contains("CHECK constraint failed"));
+}
+
+#[test]
 fn of_several_positions_the_configured_one_wins_unless_another_has_read_further() {
     let mut fixture = Fixture::new(settings("hub", "hub"));
     fixture.add_position("hub", "t0", 90, 1);
