@@ -175,7 +175,7 @@ pub fn apply(
         let may_wait = job.has_waiting && (may_have_seen || progress.precedes_stream_change(message));
         let facts = LiveFacts {
             has_passed_message: progress.has_passed_message(marker),
-            has_passed_location: status == PassedStatus::Passed,
+            has_passed_location: status == PassedStatus::Passed || progress.has_passed_original(message),
             is_uncertain_and_old: is_uncertain && job.may_have_expired(message)?,
             is_left_out: progress.is_left_out(message)?,
             is_already_waiting: may_wait && earlier_rows.contains(tx, message)?,

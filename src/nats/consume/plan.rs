@@ -352,7 +352,9 @@ pub(in crate::nats) fn plan_session(
         }
         start.progress.passed.set_unread(&stream.created, start_after);
     }
-    let stream_change = former_stream.zip(known.pruned_until).filter(|_| wants_history);
+    let is_read_anew = wants_history && start.reason != StartReason::Recognized;
+    let unrecorded_until = known.pruned_until.max(start.progress.passed.unrecorded_until());
+    let stream_change = former_stream.zip(unrecorded_until).filter(|_| is_read_anew);
     // A message is acked only after its commit, so the database has gone back.
     let is_ahead = |consumer: &&ConsumerInfo| consumer.ack_floor.stream_seq > start_after;
     let may_be_restored = start.reason == StartReason::Continued || is_outdated;
@@ -370,7 +372,7 @@ pub(in crate::nats) fn plan_session(
         fields_to_update: update,
         warning: start_warning(inbox, stream, position, &start).or_else(|| rename_warning(inbox, known, start_after)),
         stream_change: stream_change
-            .map(|(former, pruned_until)| ChangedStream { former_stream: former.clone(), pruned_until }),
+            .map(|(former, unrecorded_until)| ChangedStream { former_stream: former.clone(), unrecorded_until }),
         wanted_read: start.wanted_read,
         maybe_expired: start.removed_unread(stream.state.first_seq).filter(|_| misses_silently),
         new_progress: (is_renamed || recorded != Some(&start.progress)).then_some(start.progress),
@@ -401,6 +403,10 @@ fn start_warning(inbox: &Inbox, info: &StreamInfo, recorded: Option<&InboxPositi
         StartReason::Recreated => {
             let previous = &recorded?.stream_created;
             format!("stream {stream} was re-created ({created}, previously {previous}); starting at its beginning")
+        }
+        StartReason::Recognized if recorded?.stream != *stream => {
+            let former = &recorded?.stream;
+            format!("stream {stream} has the messages of {former}; continuing after sequence {after}")
         }
         StartReason::Recognized => {
             let previous = &recorded?.stream_created;

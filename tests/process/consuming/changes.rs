@@ -248,6 +248,37 @@ fn other_stream_with_expired_events_is_refused_and_the_advice_works() {
 }
 
 #[test]
+fn archive_or_mirror_gives_a_new_handler_no_event_that_was_passed() {
+    for is_mirror in [false, true] {
+        let world = World::new();
+        create_stream(&world, RetentionPolicy::Limits);
+        let client = world.client();
+        let publish_other = |id: &str| {
+            let body = format!(r#"{{"event_id":"{id}","event_type":"other.changed","data":{{}}}}"#);
+            client.publish("events.other", &[], body.as_bytes()).expect("publish");
+        };
+        let mut node = consumer(&world);
+        publish_other("o1");
+        publish(&world, "a", &["a1"]);
+        node.start().expect("start daemon");
+        await_applied(&node, "a1");
+        node.stop(s(20)).expect("stop daemon");
+        publish_other("o2");
+
+        let source = Source { name: "EVENTS".into(), ..Default::default() };
+        let copy = client.create_stream("COPY", &[], |config| match is_mirror {
+            true => config.mirror = Some(source),
+            false => config.sources = Some(vec![source]),
+        });
+        copy.expect("create stream");
+        await_eq("the copy", 3, s(60), || client.messages("COPY").expect("read stream").len());
+        node.add_handler("other.*", "sql", "INSERT INTO effects (event_id) VALUES (:event_id)");
+        node.set("inbox.stream", "COPY").start().expect("start daemon");
+        await_applied(&node, "a1 o2");
+    }
+}
+
+#[test]
 fn other_stream_without_expired_events_is_read_from_its_beginning() {
     let world = World::new();
     let mut node = with_expired_records(&world);

@@ -6,7 +6,6 @@ use rusqlite::Transaction;
 use super::InboundBatch;
 use crate::rules::expiry::ExpiryHorizon;
 use crate::rules::passed::{self, Passed, PassedStatus};
-use crate::rules::selection::event_time;
 use crate::store::position;
 use crate::types::MessageMarker;
 use outboxd_event::jetstream::first_stored;
@@ -67,12 +66,18 @@ impl<'a> BatchProgress<'a> {
     }
 
     pub(super) fn precedes_stream_change(&self, message: &InboundMessage) -> bool {
-        self.passed.stream_change.is_some_and(|change| event_time(message) <= change.at)
+        self.passed.stream_change.as_ref().is_some_and(|change| change.follows(message))
+    }
+
+    /// Returns whether the message was copied from one that the inbox has passed before a change of `inbox.stream`.
+    pub(super) fn has_passed_original(&self, message: &InboundMessage) -> bool {
+        self.passed.stream_change.as_ref().is_some_and(|change| change.has_passed_original(message))
     }
 
     /// Returns whether the message is one of the old events that `inbox.deliver = "new"` leaves out of a changed stream.
     pub(super) fn is_left_out(&self, message: &InboundMessage) -> Result<bool> {
-        let change = self.passed.stream_change.filter(|change| message.stream_seq <= change.skips_old_until_seq);
+        let change =
+            self.passed.stream_change.as_ref().filter(|change| message.stream_seq <= change.skips_old_until_seq);
         let Some(change) = change else { return Ok(false) };
         // Retention goes on while the stream is read.
         let pruned_until = meta::INBOX_PRUNED_UNTIL.get(self.tx)?;

@@ -49,7 +49,8 @@ pub enum UnreachableHandler {
     Pattern { pattern: String, mistake: PatternMistake },
     #[error(
         "two handlers have the event_type {pattern:?}, and only the first would run; merge them into one handler, \
-         whose sql may have several statements, or give the second its own [[inbox]] and durable"
+         whose sql may have several statements, or give the second its own [[inbox]] and durable, which needs a \
+         restart"
     )]
     Repeated { pattern: String },
 }

@@ -5,7 +5,7 @@
 //!
 //! | A message after the position | Result |
 //! |---|---|
-//! | The consumer has passed it, or an earlier location of its event, before the stream was lost | skipped: `Passed` |
+//! | The consumer has passed it, or an earlier location of its event, before the stream was lost or changed | skipped: `Passed` |
 //! | The consumer may have passed it or an earlier location, and the record may have expired | skipped: `Passed` |
 //! | It is an old event of a changed stream, with `inbox.deliver = "new"` | skipped: `Expired` |
 //! | It is read again after a rollback or in another stream, and its event waits | skipped: `Taken` |

@@ -12,6 +12,7 @@
 
 mod checkpoints;
 mod history;
+mod stream_change;
 
 use std::cmp::Reverse;
 
@@ -22,6 +23,7 @@ pub(crate) use checkpoints::{Checkpoints, Reread};
 pub(crate) use history::{ConsumerHistory, is_pause};
 use outboxd_event::jetstream::first_stored::StreamLocation;
 use outboxd_event::{Millis, limits, time};
+pub(crate) use stream_change::{FormerPosition, StreamChange};
 
 pub(crate) const NANOS_PER_MILLI: i64 = 1_000_000;
 
@@ -54,17 +56,6 @@ pub struct Passed {
     /// Set if the database was restored: the messages that it may have processed before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     undone: Option<StreamPrefix>,
-}
-
-/// A change of `inbox.stream`. The new stream is read from its beginning, and may have events of the old one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StreamChange {
-    pub at: Millis,
-    /// Up to this sequence, events that are older than the dedupe records or than `began_at` are skipped. It is the end
-    /// of the stream at the change if `inbox.deliver` was `new`, and otherwise 0.
-    pub skips_old_until_seq: u64,
-    /// The time up to which the inbox was told to leave events out when it first began, or 0.
-    pub began_at: Millis,
 }
 
 /// The messages of a stream up to a sequence.
@@ -176,6 +167,11 @@ impl Passed {
     /// start, and may change afterwards.
     pub fn has_settled_start(&self) -> bool {
         self.unread.is_some() || self.stream_change.is_some()
+    }
+
+    /// Returns the time up to which an inbox that has changed its stream has never had dedupe records, if there is one.
+    pub fn unrecorded_until(&self) -> Option<Millis> {
+        self.stream_change.as_ref().map(|change| change.began_at).filter(|at| *at > 0)
     }
 
     /// Records that a restore has taken the position back from `last_seq`.

@@ -7,7 +7,7 @@
 //! - A stream with another creation time is consumed from its beginning regardless of `inbox.deliver`, because it may
 //!   have received messages in the meantime. The exception is a stream that has the very message at which the consumer
 //!   has left a stream.
-//! - A stream with another name is consumed from its beginning too. With `inbox.deliver = "new"`, the inbox skips the
+//! - So is a stream with another name, with the same exception, which a mirror meets. With `inbox.deliver = "new"`, the inbox skips the
 //!   events that are too old for its dedupe records to decide.
 //!
 //! Whenever the consumer leaves a position behind, the position is added to what it has
@@ -17,7 +17,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use crate::rules::passed::{
-    self, Beginning, Checkpoints, ConsumerHistory, EventsBeforeStart, Passed, PassedRange, Reread, StreamChange,
+    self, Beginning, Checkpoints, ConsumerHistory, EventsBeforeStart, FormerPosition, Passed, PassedRange, Reread,
+    StreamChange,
 };
 use crate::types::{InboxPosition, MessageMarker};
 use outboxd_event::Millis;
@@ -114,7 +115,12 @@ impl Start {
 pub fn decide(recorded: Option<&Progress>, stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
     let Some(recorded) = recorded else { return begin(stream, policy) };
     if recorded.position.stream != stream.name {
-        return begin_in_other_stream(recorded, stream, policy);
+        let continued = change_stream(recorded, stream, policy);
+        if continued.reason == StartReason::Recognized {
+            return continued;
+        }
+        let start = begin_in_other_stream(recorded, stream, policy);
+        return Start { wanted_read: continued.wanted_read.or(start.wanted_read), ..start };
     }
     if recorded.position.stream_created == stream.created {
         skip_returned_end(resume(recorded, stream, policy), stream)
@@ -195,12 +201,13 @@ fn begin_in_other_stream(recorded: &Progress, stream: StreamFacts<'_>, policy: S
     let mut start = begin(stream, StartPolicy { is_only_new: false, ..policy });
     let began_at = match recorded.passed.events_before_start(stream.created, false) {
         EventsBeforeStart::Until(at) => at,
-        _ => recorded.passed.stream_change.map_or(0, |earlier| earlier.began_at),
+        _ => recorded.passed.unrecorded_until().unwrap_or(0),
     };
     start.progress.passed.stream_change = Some(StreamChange {
         at: stream.now.unwrap_or(0).max(passed::millis(recorded.position.last_seen)),
         skips_old_until_seq: if policy.is_only_new { stream.last_seq } else { 0 },
         began_at,
+        former: FormerPosition::new(&recorded.position, &recorded.passed.history),
     });
     start
 }

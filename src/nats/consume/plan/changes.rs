@@ -178,7 +178,7 @@ impl ExistingConsumer<'_> {
     fn advice(&self, setting: Setting) -> String {
         let Inbox { durable, stream, .. } = self.inbox;
         let Some(recorded) = self.recorded else {
-            return "this database has never used that consumer, so choose another inbox.durable".into();
+            return "this database has no position for that consumer, so choose another inbox.durable".into();
         };
         let has_received = recorded.position.last_seen.stream_seq > 0;
         match setting {

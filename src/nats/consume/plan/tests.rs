@@ -424,6 +424,14 @@ fn only_a_stream_with_another_name_is_checked_for_events_whose_records_have_expi
 }
 
 #[test]
+fn other_stream_is_checked_for_events_from_before_the_inbox_began() {
+    let old = StreamInfo { created: "t0".into(), ts: "2027-01-01T00:00:00Z".into(), ..stream(100) };
+    let began = plan_start(&Inbox { stream: "OLD".into(), ..only_new() }, HUB, &old, None, None).unwrap();
+    let recorded = Recorded { progress: began.new_progress, ..Recorded::default() };
+    assert!(plan_for(&inbox(), &recorded, None).unwrap().stream_change.is_some());
+}
+
+#[test]
 fn other_stream_is_read_from_its_beginning_wherever_an_old_consumer_is() {
     let elsewhere = InboxPosition { stream: "OTHER".into(), ..at(7) };
     for inbox in [inbox(), only_new()] {

@@ -42,12 +42,12 @@ pub(super) fn lost_database(inbox: &Inbox, until_seq: u64) -> Refusal {
     }
 }
 
-/// An inbox is about to read another stream from its beginning, and some of its records have expired.
+/// An inbox is about to read another stream from its beginning, and lacks the records of old events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::nats) struct ChangedStream {
     pub(super) former_stream: String,
-    /// The time of the newest deleted record.
-    pub(in crate::nats) pruned_until: Millis,
+    /// The time of the newest deleted record, or at which the inbox began if that is later.
+    pub(in crate::nats) unrecorded_until: Millis,
 }
 
 impl ChangedStream {
@@ -55,10 +55,10 @@ impl ChangedStream {
     pub(in crate::nats) fn refusal(&self, inbox: &Inbox, info: &StreamInfo, finding: &str) -> Refusal {
         let stream = &inbox.stream;
         let former = &self.former_stream;
-        let from = time::rfc3339(self.pruned_until.saturating_add(1));
+        let from = time::rfc3339(self.unrecorded_until.saturating_add(1));
         let problem = format!(
-            "inbox.stream has changed from {former} to {stream}, which {finding} events from before {from}; their \
-             deduplication records have expired, so they could be applied twice"
+            "inbox.stream has changed from {former} to {stream}, which {finding} events from before {from}; the \
+             database has no deduplication records for them, so they could be applied twice"
         );
         let advice = if info.retains_until_acked() {
             format!("restore the value; if the events of {stream} are new to this database, add an [[inbox]] for them")

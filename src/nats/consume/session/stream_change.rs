@@ -27,7 +27,7 @@ impl SessionSetup<'_> {
         change: &ChangedStream,
     ) -> Result<(), SessionEnd> {
         let inbox = &self.settings.inbox;
-        let horizon = ExpiryHorizon::of_deleted_records(Some(change.pruned_until));
+        let horizon = ExpiryHorizon::of_deleted_records(Some(change.unrecorded_until));
         let reader = StreamReader::new(self.read_context.clone(), stream.clone()).with_payloads();
         let checked = &mut self.history.checked;
         if checked.stream_created != stream.created {
