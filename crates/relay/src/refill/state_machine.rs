@@ -651,11 +651,11 @@ impl LossCheck {
         CheckEffect::Write(WriteJob::RecordStream { epoch: self.settings.epoch, checked, change: self.change })
     }
 
-    /// If the messages cannot be read, no check will confirm an ack. Acks that may be lost stay provisional.
+    /// If the messages cannot be read, no check will confirm an ack. Only a reported loss keeps them provisional.
     fn on_refusal(&mut self, reason: String) -> CheckEffect {
         let is_last_attempt = self.failures + 1 >= MAX_FAILURES;
-        let may_have_hole = self.compared_above().is_some() || self.lost.is_some();
-        if !is_last_attempt || may_have_hole || self.previous_provisional().is_none() {
+        let keeps_lost_events = self.lost.is_some() && self.settings.may_refill;
+        if !is_last_attempt || keeps_lost_events || self.previous_provisional().is_none() {
             return self.on_failure(reason);
         }
         self.failures += 1;

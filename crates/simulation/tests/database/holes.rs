@@ -319,12 +319,44 @@ fn version_that_was_inserted_first_overtakes_only_if_the_stream_has_it() {
 }
 
 #[test]
+fn event_is_overtaken_across_a_scheduled_version_and_by_a_new_aggregate() {
+    let scheduled = "UPDATE outbox_events SET status = 'pending', available_at = '2999-01-01 00:00:00' WHERE seq = 2";
+    for (versions, change) in [("seq", scheduled), ("CASE seq WHEN 1 THEN 5 ELSE seq - 1 END", "")] {
+        for (hole, reported) in [(1..=1, Some(1)), (1..=3, None)] {
+            let mut sender = Sender::new();
+            sender.write(3);
+            sender.join_aggregates(versions);
+            sender.run(change);
+            sender.delete(hole);
+            sender.restart_server();
+            assert_eq!(sender.check(), reported, "{versions}");
+            assert_eq!(sender.pending().contains(&"e1".into()), reported.is_none(), "{versions}");
+        }
+    }
+}
+
+#[test]
+fn lower_version_that_was_inserted_later_overtakes_nothing() {
+    let mut sender = Sender::new();
+    sender.write(2);
+    sender.join_aggregates("3 - seq");
+    sender.run("UPDATE outbox_events SET stream_seq = 3 - seq");
+    sender.messages = MessageIds::from([(1, msg_id("test", "e2"))]);
+    sender.restart_server();
+    assert_eq!((sender.check(), sender.pending()), (None, events(1..=1)));
+}
+
+#[test]
 fn retention_waits_for_the_confirmation_unless_none_can_come() {
     type Change = fn(&mut Sender);
-    let cases: [(&str, Change); 4] = [
+    let cases: [(&str, Change); 5] = [
         ("confirmed", |sender| sender.now += SYNC_TIME),
         ("work queue", |sender| sender.head.is_queue = true),
         ("reads are refused", |sender| sender.refuses_reads = true),
+        ("reads are refused, and a message was deleted", |sender| {
+            sender.refuses_reads = true;
+            sender.delete(2..=2);
+        }),
         ("no stream", |sender| sender.run("INSERT INTO outboxd_meta VALUES ('webhooks_only', '')")),
     ];
     for (name, change) in cases {

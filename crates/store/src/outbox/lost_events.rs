@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - Events are requeued newest first. After an interruption, the newest ack that remains still shows the loss.
-//! - An event is not requeued if the next event of its aggregate has overtaken it and stays published.
+//! - An event is not requeued if a later event of its aggregate has overtaken it and stays published.
 //! - An erased event is never requeued, and neither is one that went to the private stream of `dev`.
 
 use rusqlite::{Connection, Row, Transaction};
@@ -12,7 +12,7 @@ use super::checked_stream::CheckedStream;
 use super::lost_locations::{self, LostLocations};
 use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
 use super::replay::is_erased;
-use super::{generation, private_stream, rows, status};
+use super::{generation, private_stream, rows, status, version_order};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{sql_seq, text};
@@ -22,6 +22,9 @@ const STEP: &str = "look for events that the stream has lost";
 
 /// The number of acks in a page, and at each end of a sample.
 const PAGE_ROWS: i64 = 256;
+
+/// How many higher versions of a lost event are examined. Those that are scheduled or have failed hold no event back.
+const LATER_VERSIONS: i64 = 8;
 
 /// The end of the year 9999, for an ack whose time is invalid. With this time, no consumer skips the event as passed.
 const UNKNOWN_TIME: Millis = 253_402_300_799_000;
@@ -284,23 +287,36 @@ pub fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
     Ok(requeued)
 }
 
-/// Returns whether the next event of the row's aggregate is published. A next event that was published before the row
-/// does not count: the row is then a scheduled event, which is meant to follow it.
+/// Returns whether a later event of the row's aggregate stays published. A higher version that was published before the
+/// row does not count: the row is then a scheduled event, which is meant to follow it.
 fn is_overtaken(conn: &Connection, seq: Seq, loss: &Loss) -> Result<bool> {
     const SQL: &str = "SELECT later.seq, later.stream_seq > lost.stream_seq
         FROM outbox_events lost CROSS JOIN outbox_events later
-        WHERE lost.seq = ?1 AND later.seq = (SELECT e.seq FROM outbox_events e
+        WHERE lost.seq = ?1 AND later.seq IN (SELECT e.seq FROM outbox_events e
                 WHERE e.aggregate_type = lost.aggregate_type AND e.aggregate_id = lost.aggregate_id
-                    AND e.aggregate_version > lost.aggregate_version ORDER BY e.aggregate_version LIMIT 1)
+                    AND e.aggregate_version > lost.aggregate_version ORDER BY e.aggregate_version LIMIT ?2)
             AND later.status = 'published' AND later.stream = lost.stream AND later.published_at >= lost.published_at";
-    let later: Option<(Seq, Option<bool>)> = conn.fetch_optional(SQL, [seq], |row| row.try_into()).step(STEP)?;
-    let Some((later, is_stored_later)) = later else { return Ok(false) };
-    if later > seq {
-        return Ok(true);
-    }
-    // Its transaction has inserted the next version first, so that event is still published even if it is lost too.
-    let is_lost = loss.acks.iter().any(|lost| lost.ack.seq == later && !matches!(lost.remedy, Remedy::Correct(_)));
-    Ok(is_stored_later == Some(true) && later >= loss.compared_from && !is_lost)
+    let published: Vec<(Seq, Option<bool>)> =
+        conn.fetch_all(SQL, (seq, LATER_VERSIONS), |row| row.try_into()).step(STEP)?;
+    let is_lost = |row: Seq| loss.acks.iter().any(|it| it.ack.seq == row && !matches!(it.remedy, Remedy::Correct(_)));
+    // If its transaction has inserted the higher version first, that event is still published even if it is lost too.
+    let has_survived = |&(later, is_stored_later): &(Seq, Option<bool>)| {
+        later > seq || (is_stored_later == Some(true) && later >= loss.compared_from && !is_lost(later))
+    };
+    Ok(published.iter().any(has_survived) || is_recreated(conn, seq)?)
+}
+
+/// Returns whether the row's aggregate was created again with a lower version, whose event stays published.
+fn is_recreated(conn: &Connection, seq: Seq) -> Result<bool> {
+    const SQL: &str = "SELECT first.seq FROM outbox_events lost CROSS JOIN outbox_events first
+        WHERE lost.seq = ?1 AND first.seq = (SELECT e.seq FROM outbox_events e
+                WHERE e.aggregate_type = lost.aggregate_type AND e.aggregate_id = lost.aggregate_id
+                ORDER BY e.aggregate_version LIMIT 1)
+            AND first.seq > lost.seq AND first.status = 'published' AND first.stream = lost.stream
+            AND first.published_at >= lost.published_at";
+    let first: Option<Seq> = conn.fetch_optional(SQL, [seq], |row| row.get(0)).step(STEP)?;
+    let Some(first) = first else { return Ok(false) };
+    Ok(!version_order::predecessors(conn, seq)?.contains(&first))
 }
 
 /// Returns whether an earlier check has found the row overtaken in this stream, by events that retention has deleted since.
