@@ -319,7 +319,6 @@ const WEBHOOK_CHECKS: &[RowCheck] = &[
     RowCheck {
         check: "webhook queues",
         level: Level::Fail,
-        // With min(), SQLite takes the other columns from the row that has the minimum.
         sql: "SELECT count(*) FROM (SELECT 1 FROM outboxd_webhook_deliveries WHERE blocks = 1
             GROUP BY webhook, aggregate_type, aggregate_id HAVING min(state = 'pending' AND due_at IS NULL))",
         description: "aggregates are stuck at a webhook, because their next delivery has no due time",
