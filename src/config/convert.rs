@@ -107,6 +107,7 @@ impl Webhook {
         WebhookSettings {
             name: self.name.clone(),
             url_digest: None,
+            former_names: Vec::new(),
             event_types: self.patterns(),
             filter: expression(&self.filter),
             method: self.method.clone(),

@@ -349,6 +349,8 @@ keys! {
         + webhooks: Vec<Webhook>;
         // By webhook. Set only by the daemon, once its clients have read the URLs.
         + url_digests: BTreeMap<String, UrlDigest>;
+        // By webhook. Set only by the daemon, whose reloads have renamed them.
+        + former_names: BTreeMap<String, Vec<String>>;
         // `[inbox]`, or the first `[[inbox]]` table.
         + inbox: Inbox;
         // The remaining `[[inbox]]` tables.

@@ -125,16 +125,14 @@ impl<D: Reconfigurable> Daemon<D> {
 
     /// Says what each webhook leaves behind that `config` lacks, unless it is only renamed.
     async fn describe_removed_webhooks(&self, config: &Config) -> Vec<String> {
-        let has_webhook = |config: &Config, name: &str| config.webhooks.iter().any(|webhook| webhook.name == name);
-        let mut removed = webhooks::settings(&self.loaded.config);
-        removed.retain(|webhook| !has_webhook(config, &webhook.name));
+        let mut removed = webhooks::settings_missing_from(config, &self.loaded.config);
         if removed.is_empty() {
             return Vec::new();
         }
         let counts = self.database.webhook_counts(self.services.clock.now()).await.unwrap_or_default();
         let backlog_of = |name: &str| counts.iter().find(|counts| counts.name == name).map(|counts| counts.backlog);
-        let mut added = webhooks::settings(config);
-        added.retain(|webhook| !has_webhook(&self.loaded.config, &webhook.name) && backlog_of(&webhook.name).is_none());
+        let mut added = webhooks::settings_missing_from(&self.loaded.config, config);
+        added.retain(|webhook| backlog_of(&webhook.name).is_none());
         let renames = renames::pair(&removed, &added);
         removed.retain(|webhook| renames.iter().all(|rename| rename.old != webhook.name));
         let has_new_webhook = added.len() > renames.len();
@@ -179,6 +177,7 @@ impl<D: Reconfigurable> Daemon<D> {
         }
         let clients = self.webhooks.prepare(config, plan)?;
         new.config.url_digests = clients.url_digests();
+        new.config.former_names = webhooks::former_names(&self.loaded.config, &new.config);
         let config = &new.config;
         let warnings = self.describe_removed_webhooks(config).await;
         // This is the last step that can fail. Nothing has changed up to here.

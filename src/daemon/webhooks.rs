@@ -22,7 +22,7 @@ use crate::telemetry::shared_status::SharedStatus;
 use logged::LoggedEndpoint;
 use outboxd_admin::reports::statistics::WebhookBacklog;
 use outboxd_relay::webhook::settings::{UrlDigest, WebhookSettings};
-use outboxd_relay::webhook::store::is_summarizing;
+use outboxd_relay::webhook::store::{is_summarizing, renames};
 use outboxd_store::outbox::private_stream;
 use outboxd_store::outbox::stream_history::published_stream;
 use outboxd_store::sqlite::error::StoreError;
@@ -138,13 +138,33 @@ impl WebhookClients {
     }
 }
 
-/// Returns the settings of the configured webhooks, with the digests of their URLs.
+/// Returns the settings of the configured webhooks, with the digests of their URLs and their former names.
 pub(super) fn settings(config: &Config) -> Vec<Arc<WebhookSettings>> {
     let with_digest = |webhook: &Webhook| {
         let url_digest = config.url_digests.get(&webhook.name).cloned();
-        Arc::new(WebhookSettings { url_digest, ..webhook.settings() })
+        let former_names = config.former_names.get(&webhook.name).cloned().unwrap_or_default();
+        Arc::new(WebhookSettings { url_digest, former_names, ..webhook.settings() })
     };
     config.webhooks.iter().map(with_digest).collect()
+}
+
+/// Returns the settings of the webhooks whose names `other` lacks.
+pub(super) fn settings_missing_from(other: &Config, config: &Config) -> Vec<Arc<WebhookSettings>> {
+    let mut missing = settings(config);
+    missing.retain(|webhook| other.webhooks.iter().all(|kept| kept.name != webhook.name));
+    missing
+}
+
+/// Returns the value of [`Config::former_names`] after a reload.
+pub(super) fn former_names(old: &Config, new: &Config) -> BTreeMap<String, Vec<String>> {
+    let mut former = old.former_names.clone();
+    for rename in renames::pair(&settings_missing_from(new, old), &settings_missing_from(old, new)) {
+        let mut names = former.remove(&rename.old).unwrap_or_default();
+        names.push(rename.old);
+        former.insert(rename.new, names);
+    }
+    former.retain(|name, _| new.webhooks.iter().any(|webhook| webhook.name == *name));
+    former
 }
 
 /// A webhook that a reload has taken out of the configuration. It is displayed as a warning with what to do.
@@ -213,5 +233,21 @@ mod tests {
         let PreparedClients(prepared, _) = in_use.prepare(&next, &config::diff(&running, &next)).unwrap();
         let is_kept = |name: &str| Arc::ptr_eq(&in_use.clients[name].client, &prepared[name].client);
         assert!(is_kept("kept") && !is_kept("changed"));
+    }
+
+    #[test]
+    fn tenant_that_has_missed_several_reloads_still_finds_the_rename() {
+        let configure = |name: &str, url: &str| Config {
+            webhooks: vec![Webhook { name: name.into(), ..Webhook::default() }],
+            url_digests: [(name.into(), UrlDigest(url.into()))].into(),
+            ..Config::default()
+        };
+        let first = configure("first", "a");
+        let mut running = first.clone();
+        for (name, url, renames) in [("second", "a", 1), ("second", "b", 1), ("third", "b", 1), ("other", "c", 0)] {
+            let next = configure(name, url);
+            running = Config { former_names: former_names(&running, &next), ..next };
+            assert_eq!(renames::pair(&settings(&first), &settings(&running)).len(), renames, "{name}");
+        }
     }
 }

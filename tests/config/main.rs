@@ -209,7 +209,16 @@ fn every_field_of_the_configuration_is_a_key() {
     fields.retain(|field| !KEYS.iter().any(|key| key.path == field));
     assert_eq!(
         fields,
-        ["tenant", "pattern_path", "webhooks", "url_digests", "more_inboxes", "capture.table", "capture.query"],
+        [
+            "tenant",
+            "pattern_path",
+            "webhooks",
+            "url_digests",
+            "former_names",
+            "more_inboxes",
+            "capture.table",
+            "capture.query"
+        ],
         "only derived fields and the lists of repeated tables may lack a key"
     );
 }

@@ -78,6 +78,7 @@ fn each_table_has_its_own_values() {
     let expected = WebhookSettings {
         name: "billing".into(),
         url_digest: None,
+        former_names: Vec::new(),
         event_types: vec!["order.*".into(), "*.refunded".into()],
         filter: Some("json_extract(:data, '$.total') > 100".into()),
         body: Some("json_object('text', 'Order ' || :aggregate_id || ' paid')".into()),

@@ -15,6 +15,8 @@ pub struct WebhookSettings {
     pub name: String,
     /// `None` if the URL is not known.
     pub url_digest: Option<UrlDigest>,
+    /// The names that it is known to have had, under whatever URL.
+    pub former_names: Vec<String>,
     /// Patterns for [`matches_event_type`].
     pub event_types: Vec<String>,
     /// An SQL expression that selects events.
@@ -78,6 +80,7 @@ impl WebhookSettings {
         Self {
             name: name.to_owned(),
             url_digest: None,
+            former_names: Vec::new(),
             event_types: vec!["*".into()],
             filter: None,
             method: "POST".into(),

@@ -159,6 +159,7 @@ pub(super) fn delete(tx: &Transaction<'_>, name: &str) -> Result<()> {
     meta::WEBHOOK_RESUMES.of(name).delete(tx)?;
     meta::WEBHOOK_URL.of(name).delete(tx)?;
     meta::WEBHOOK_RENAMED.of(name).delete(tx)?;
+    meta::WEBHOOK_FORMER_NAMES.of(name).delete(tx)?;
     outcomes::delete(tx, name)?;
     meta::WEBHOOK_START.of(name).delete(tx)
 }

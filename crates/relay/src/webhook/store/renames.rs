@@ -5,6 +5,7 @@
 //! - The old name was configured until now, and is gone.
 //! - The database does not know the new name.
 //! - Both have the same URL, and an event type in common. Webhooks that share a URL usually differ in their types.
+//!   A backup or a tenant's file can have missed several changes, so a known former name counts too.
 //! - Neither of them has a second such counterpart, because the wrong filter would drop a backlog.
 //!
 //! A webhook may have a million deliveries, so every registration moves only some. Until the last one has moved, both
@@ -33,6 +34,9 @@ pub struct Rename {
 
 /// Returns whether two webhooks are alike enough to be one webhook under two names.
 pub fn is_same_receiver(one: &WebhookSettings, other: &WebhookSettings) -> bool {
+    if other.former_names.contains(&one.name) {
+        return true;
+    }
     let covers_any = |patterns: &[String], others: &[String]| others.iter().any(|it| matches_event_type(patterns, it));
     let has_same_url = one.url_digest.is_some() && one.url_digest == other.url_digest;
     has_same_url
@@ -68,7 +72,13 @@ pub(super) fn find(conn: &Connection, configured: &[Arc<WebhookSettings>]) -> Re
 pub fn recorded_settings(conn: &Connection, webhook: &StoredWebhook) -> Result<Option<WebhookSettings>> {
     let Ok(event_types) = webhook.event_types.clone() else { return Ok(None) };
     let url_digest = url_digest(conn, &webhook.name)?;
-    Ok(Some(WebhookSettings { url_digest, event_types, ..WebhookSettings::new(&webhook.name) }))
+    let former_names = former_names(conn, &webhook.name)?;
+    Ok(Some(WebhookSettings { url_digest, former_names, event_types, ..WebhookSettings::new(&webhook.name) }))
+}
+
+fn former_names(conn: &Connection, webhook: &str) -> Result<Vec<String>> {
+    let names = meta::WEBHOOK_FORMER_NAMES.of(webhook).get(conn)?.unwrap_or_default();
+    Ok(names.split_whitespace().map(String::from).collect())
 }
 
 /// Returns the digest of the URL that a webhook was last registered with. Earlier releases did not record it.
@@ -96,6 +106,9 @@ pub(super) fn begin(tx: &Transaction<'_>, Rename { old, new }: &Rename) -> Resul
     let unqueued_until = meta::WEBHOOK_START.of(old).get(tx)?.unwrap_or(0);
     meta::WEBHOOK_START.of(new).set(tx, unqueued_until)?;
     meta::WEBHOOK_RENAMED.of(new).set(tx, old)?;
+    let mut names = former_names(tx, old)?;
+    names.push(old.clone());
+    meta::WEBHOOK_FORMER_NAMES.of(new).set(tx, &names.join(" "))?;
     audit::write(tx, "outboxd", "webhook rename", old, &format!("continues as {new}"))
 }
 

@@ -61,7 +61,8 @@ fn new_name_keeps_the_position_deliveries_pause_and_outcomes() {
     assert_eq!((stored.paused_until, stored.is_starting), (Some(LATER), false));
     let finish = Outcomes::read(&conn, "new").unwrap().of(&conn, 4).unwrap();
     assert_eq!(finish.unwrap().outcome, DeliveryOutcome::Delivered);
-    assert_eq!(db.list("SELECT key FROM outboxd_meta WHERE key GLOB 'webhook*:old*' OR value = 'old'"), "");
+    let mentions = db.list("SELECT key FROM outboxd_meta WHERE key GLOB 'webhook*:old*' OR value = 'old'");
+    assert_eq!(mentions, "webhook_former_names:new");
     assert_eq!(db.list("SELECT target FROM outboxd_audit WHERE verb = 'webhook rename'"), "old");
 }
 
@@ -131,4 +132,13 @@ fn backup_from_before_the_rename_is_restored_under_the_new_name() {
     let notes = db.restore();
     assert!(notes.contains("webhook new: up to 600 events"), "{notes}");
     assert_eq!((db.positions(), db.heads()), ("new 600".into(), "new 1".into()));
+}
+
+#[test]
+fn backup_is_restored_under_the_new_name_after_the_url_has_changed_too() {
+    let db = TestDb::with_backlog("ab");
+    db.backup();
+    ["second a *", "second b *", "third b *"].iter().for_each(|webhook| db.configure(&[webhook]));
+    db.restore();
+    assert_eq!((db.positions(), db.heads()), ("third 2".into(), "third 1,third 2".into()));
 }

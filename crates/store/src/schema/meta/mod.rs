@@ -128,6 +128,8 @@ keys! {
     pub WEBHOOK_URL: Family<Text> = "webhook_url:";
     /// By webhook, while it is being renamed: its old name, which still has some of its rows.
     pub WEBHOOK_RENAMED: Family<Text> = "webhook_renamed:";
+    /// By webhook: the names that it had before, separated by spaces. A backup may have one of them.
+    pub WEBHOOK_FORMER_NAMES: Family<Text> = "webhook_former_names:";
     /// By webhook: how often it has been resumed.
     pub WEBHOOK_RESUMES: Family<Integer> = "webhook_resumes:";
     /// By `WEBHOOK:SEQ`: a page of the outcomes of finished events.
