@@ -81,8 +81,6 @@ pub fn blocking_shortage<'a>(stream: &'a StreamCapabilities, used: &StreamUse) -
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     const CREATED: Millis = 1_800_000_000_000;
@@ -95,16 +93,8 @@ mod tests {
         StreamCapabilities {
             stream: "EVENTS".into(),
             created: time::rfc3339(CREATED),
-            last_seq: 0,
-            atomic_batches: false,
-            max_batch: 1,
-            max_message_bytes: 1 << 20,
-            duplicate_window: Duration::ZERO,
-            server_version: String::new(),
-            replicas: 1,
             replica_shortage,
-            round_trip: Duration::ZERO,
-            store: Default::default(),
+            ..StreamCapabilities::default()
         }
     }
 

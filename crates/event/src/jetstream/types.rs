@@ -37,7 +37,7 @@ pub struct PublishCompletion {
 
 /// The properties of the configured stream and its server, read from `STREAM.INFO` before the first publish and after
 /// every reconnect.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct StreamCapabilities {
     pub stream: Arc<str>,
     /// The stream's creation time as reported by the server (RFC 3339). It changes if the stream is re-created.

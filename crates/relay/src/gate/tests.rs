@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use super::*;
 use crate::refill::jobs::{OutboxState, ReadJob, WriteJob};
 use crate::refill::stream::StreamHead;
@@ -65,15 +63,8 @@ impl Harness {
             stream: "EVENTS".into(),
             created: "then".into(),
             last_seq: self.last_seq,
-            atomic_batches: false,
-            max_batch: 1,
-            max_message_bytes: 1 << 20,
-            duplicate_window: Duration::ZERO,
-            server_version: String::new(),
-            replicas: 1,
-            replica_shortage: None,
-            round_trip: Duration::ZERO,
             store: self.store.clone(),
+            ..StreamCapabilities::default()
         });
         let state = ConnectionState::Up { generation, capabilities, unconfirmed_outage: None };
         self.step(GateInput::Connection { state, may_refill: true });

@@ -66,8 +66,6 @@ impl StreamPosition {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn capabilities(created: &str, last_seq: u64) -> StreamCapabilities {
@@ -75,15 +73,7 @@ mod tests {
             stream: "EVENTS".into(),
             created: created.into(),
             last_seq,
-            atomic_batches: false,
-            max_batch: 1,
-            max_message_bytes: 1,
-            duplicate_window: Duration::ZERO,
-            server_version: String::new(),
-            replicas: 1,
-            replica_shortage: None,
-            round_trip: Duration::ZERO,
-            store: Default::default(),
+            ..StreamCapabilities::default()
         }
     }
 
