@@ -47,8 +47,7 @@ impl<'a> BatchProgress<'a> {
 
     /// Returns whether the consumer may have seen this very message before it went back to a checkpoint.
     pub(super) fn may_have_seen(&self, message: MessageMarker) -> bool {
-        let is_reread = self.passed.reread.is_some_and(|reread| reread.may_have_seen(message));
-        is_reread && !self.passed.has_only_seen_empty(message.stream_seq)
+        self.passed.may_have_seen(message)
     }
 
     /// Returns the end of the sequences that are read again after a rollback, or 0. Their gaps are not new.

@@ -300,10 +300,16 @@ impl Passed {
         if status == PassedStatus::Uncertain && precedes_start { PassedStatus::Passed } else { status }
     }
 
-    /// Returns whether the consumer has passed this sequence, and it was empty each time.
-    pub(crate) fn has_only_seen_empty(&self, seq: u64) -> bool {
-        let mut covering = self.ranges.iter().filter(|range| range.last.stream_seq >= seq).peekable();
-        covering.peek().is_some() && covering.all(|range| range.history.has_gap_at(seq))
+    /// Returns whether the consumer may have seen this very message before it went back to a checkpoint.
+    pub(crate) fn may_have_seen(&self, message: MessageMarker) -> bool {
+        let Some(reread) = self.reread.filter(|reread| reread.may_have_seen(message)) else { return false };
+        // An earlier store has returned if the consumer has seen a newer message at this sequence or before it.
+        let sequences = reread.after.stream_seq + 1..=message.stream_seq;
+        let is_newer = |seen: MessageMarker| sequences.contains(&seen.stream_seq) && seen.stored_at > message.stored_at;
+        let lacked_it =
+            |range: &PassedRange| range.history.has_gap_at(message.stream_seq) || range.history.markers().any(is_newer);
+        let mut covering = self.ranges.iter().filter(|range| range.last.stream_seq >= message.stream_seq).peekable();
+        covering.peek().is_none() || !covering.all(lacked_it)
     }
 
     /// Returns whether a passed range ends at or after the time of this message, as it does when an old store returns.

@@ -290,7 +290,7 @@ fn find_rollback(
     passed: &Passed,
     stream: StreamFacts<'_>,
 ) -> Result<Option<Rollback>, Unread> {
-    if last_seen.stream_seq == 0 || !has_lost(last_seen, stream)? {
+    if last_seen.stream_seq == 0 || !has_lost(last_seen, passed, stream)? {
         return Ok(None);
     }
     let by_time = search_by_time(last_seen, &passed.history, stream)?;
@@ -341,7 +341,7 @@ fn search_by_time(
 }
 
 /// Returns whether the stream ends before the last seen message, or has reused a sequence up to that message.
-fn has_lost(last_seen: MessageMarker, stream: StreamFacts<'_>) -> Result<bool, Unread> {
+fn has_lost(last_seen: MessageMarker, passed: &Passed, stream: StreamFacts<'_>) -> Result<bool, Unread> {
     let seq = last_seen.stream_seq;
     let found = stream.first_from(seq)?.filter(|message| message.stream_seq == seq);
     if let Some(message) = found {
@@ -353,8 +353,14 @@ fn has_lost(last_seen: MessageMarker, stream: StreamFacts<'_>) -> Result<bool, U
     // The stream has removed either that message or one that had reused its sequence. The messages before it show which.
     let earlier = StreamFacts { last_seq: seq - 1, ..stream };
     let is_seen = |message: MessageMarker| message.stream_seq < seq && message.stored_at <= last_seen.stored_at;
-    let (_, first_unseen) = partition(earlier, is_seen)?;
-    Ok(first_unseen.is_some_and(|message| message.stream_seq < seq))
+    let (kept, first_unseen) = partition(earlier, is_seen)?;
+    let has_reused_sequence = first_unseen.is_some_and(|message| message.stream_seq < seq);
+    // The messages of an earlier store are older than those that the consumer has seen at their sequences.
+    let is_of_earlier_store = |kept: MessageMarker| {
+        let checkpoints = passed.checkpoints_before(kept.stream_seq + 1);
+        checkpoints.first().is_some_and(|checkpoint| checkpoint.stored_at > kept.stored_at)
+    };
+    Ok(has_reused_sequence || kept.is_some_and(is_of_earlier_store))
 }
 
 /// Returns the last message that satisfies `is_before`, and the message after it. This is a binary search.
