@@ -138,7 +138,7 @@ impl Provisional {
             return false;
         }
         // The server acknowledges the duplicate of a removed message with that message's sequence.
-        let is_unchecked = ack.published_at > Some(self.record.recorded_at) && !former_seqs.contains(&seq);
+        let is_unchecked = ack.published_at > Some(self.record.recorded_at) && former_seqs.last() != Some(&seq);
         let is_below_end = |end: &LostEnd| end.may_have_hole_at(ack) && seq >= head.store.gaps.first_seq;
         let is_in_earlier_hole = self.lost_ends.iter().any(is_below_end);
         if self.is_settled(seq) && !(self.has_reused_sequence && is_unchecked) && !is_in_earlier_hole {
