@@ -32,7 +32,7 @@ pub(crate) enum Exception {
     /// The server's clock was changed, so times do not identify a copy.
     ChangedClock,
     /// A copy has reused a sequence, and was lost before the receiver noticed that. The sequence is from before the
-    /// receiver began, or was reused within [`ACK_SLACK`] of a message that the receiver has passed.
+    /// receiver began, or was reused or found again within [`ACK_SLACK`] of a message that the receiver has passed.
     ReusedSequence,
     /// The sender has recorded the ack of a copy late, or never.
     UnrecordedAck,
@@ -105,12 +105,16 @@ impl Oracle {
 
     /// Returns whether a lost copy's place looks like that of an earlier message, which the receiver has passed.
     fn has_ambiguous_place(&self, copy: &EventCopy) -> bool {
-        let is_just_before = |(seq, time): &(u64, Millis)| {
-            *seq >= copy.stream_seq && (1..=ACK_SLACK + CLOCK_ERROR).contains(&(copy.server_time - time))
+        let follows_position = |at: Millis| {
+            let is_just_before = |(seq, time): &(u64, Millis)| {
+                *seq >= copy.stream_seq && (1..=ACK_SLACK + CLOCK_ERROR).contains(&(at - time))
+            };
+            self.positions.iter().any(is_just_before)
         };
         let is_unnoticed = copy.is_unchecked || copy.follows_unnoticed_rollback;
-        let looks_passed = copy.stream_seq <= self.began_after || self.positions.iter().any(is_just_before);
-        copy.lost_from.is_some() && is_unnoticed && looks_passed
+        let looks_passed = copy.stream_seq <= self.began_after || follows_position(copy.server_time);
+        let is_ambiguous = (is_unnoticed && looks_passed) || copy.found_unnoticed_at.is_some_and(follows_position);
+        copy.lost_from.is_some() && is_ambiguous
     }
 
     /// Returns why an event may take effect after a later event of its aggregate. An event that was skipped does so if

@@ -41,6 +41,9 @@ pub(super) struct EventCopy {
     pub(super) has_changed_stream: bool,
     /// Whether the copy was stored after a rollback, and the receiver has had no session from then until its loss.
     pub(super) follows_unnoticed_rollback: bool,
+    /// When the sender has found the copy in a store that had returned, on the server's clock, if the receiver has had no
+    /// session on that store.
+    pub(super) found_unnoticed_at: Option<Millis>,
     /// When the sender first recorded this copy as the event's ack.
     pub(super) recorded_at: Option<Millis>,
     /// The stream to which the sender has attributed the ack when it found the copy lost.

@@ -294,7 +294,12 @@ impl Oracle {
 
     pub(super) fn on_recorded(&mut self, update: &LeasedUpdate, now: Millis) {
         if let RowUpdate::Published { stream_seq, .. } = update.update {
-            self.events[update.seq as usize - 1].record_ack(stream_seq, now);
+            let event = &mut self.events[update.seq as usize - 1];
+            event.record_ack(stream_seq, now);
+            let is_unnoticed = !self.has_session_since_rollback;
+            if let Some(copy) = event.copy_at(stream_seq).filter(|copy| copy.was_absent && is_unnoticed) {
+                copy.found_unnoticed_at = Some(copy.server_time + now - copy.stored_at);
+            }
         }
     }
 
@@ -354,11 +359,19 @@ impl Oracle {
         for copy in self.all_copies().filter(|copy| !copy.was_absent) {
             copy.follows_unnoticed_rollback = false;
         }
-        for (_, message) in stream.messages.range(..=after) {
+        for (seq, message) in &stream.messages {
             if let Some(copy) = self.copy_of(&message.inbound) {
-                copy.reached_in.push(stream.created.clone());
+                copy.found_unnoticed_at = None;
+                copy.reached_in.extend((*seq <= after).then(|| stream.created.clone()));
             }
         }
+    }
+
+    /// Records that a batch from before a rollback has moved the position after the next session's check.
+    pub(super) fn on_outdated_batch(&mut self) {
+        self.has_session_since_rollback = false;
+        let rollback = self.rollbacks.last().copied().unwrap_or(Millis::MAX);
+        self.all_copies().for_each(|copy| copy.follows_unnoticed_rollback |= copy.stored_at >= rollback);
     }
 
     pub(super) fn on_processed(&mut self, message: &InboundMessage, disposition: &Disposition, now: Millis) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use outboxd_copy::TableCopier;
 use outboxd_event::Millis;
+use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_inbox::apply::{InboundBatch, session};
 use outboxd_inbox::consumer::{
     ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine, ConsumerWork,
@@ -308,6 +309,9 @@ impl Simulator {
             for (message, disposition) in batch.messages[range.clone()].iter().zip(&result.dispositions) {
                 self.log(|| format!("receiver: message {} is {disposition:?}", message.stream_seq));
                 self.receiver.processed.insert(message.stored_at);
+                if self.is_rolled_back(batch, message) {
+                    self.oracle.on_outdated_batch();
+                }
                 match is_replaying {
                     true => self.oracle.on_replayed(message, disposition),
                     false => self.oracle.on_processed(message, disposition, self.now),
@@ -320,6 +324,14 @@ impl Simulator {
         }
         self.observe_effects();
         self.after(1, self.receiver.process, |simulator| simulator.step_consumer(ConsumerInput::Written(result)));
+    }
+
+    /// Returns whether the batch's stream ends before the message, or has another one at its sequence.
+    fn is_rolled_back(&self, batch: &InboundBatch, message: &InboundMessage) -> bool {
+        let stream = self.server.stream.as_ref().filter(|stream| stream.created == *batch.stream_created);
+        let Some(stream) = stream else { return false };
+        let stored = stream.messages.get(&message.stream_seq);
+        message.stream_seq > stream.last_seq || stored.is_some_and(|it| it.inbound.stored_at != message.stored_at)
     }
 
     /// Reports the effects of the last transaction to the oracle.

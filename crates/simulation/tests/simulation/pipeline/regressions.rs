@@ -722,3 +722,50 @@ fn store_that_is_read_late_hides_no_event_of_its_successor() {
         simulator.remove_stream();
     });
 }
+
+#[test]
+fn old_event_that_returns_where_the_receiver_has_read_a_newer_message_is_applied() {
+    let settings = Settings { may_refill: false, retention: Some(SETTLE_TIME), ..DEFAULTS };
+    run(settings, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        simulator.crash_receiver(2 * SETTLE_TIME);
+        simulator.write_events(&[2, 3], Ordinary);
+        let store = simulator.backup();
+        simulator.cut_off(2, DOWNTIME);
+        simulator.run_for(DOWNTIME);
+        simulator.publish_foreign(4);
+        simulator.run_for(2 * SETTLE_TIME);
+        simulator.leave_hole(2, 2, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        simulator.return_store(store, DOWNTIME);
+    });
+}
+
+#[test]
+fn store_that_returns_with_a_hole_at_the_position_hides_no_event() {
+    run(Settings { is_work_queue: true, ..DEFAULTS }, |simulator| {
+        simulator.crash_receiver(2 * SETTLE_TIME);
+        simulator.write_events(&[1, 2], Ordinary);
+        simulator.leave_hole(1, 0, DOWNTIME);
+        let store = simulator.backup();
+        simulator.cut_off(2, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        simulator.write_events(&[3, 4], Ordinary);
+        simulator.return_store(store, DOWNTIME);
+    });
+}
+
+#[test]
+fn corrected_ack_whose_sequence_is_empty_in_the_next_store_is_refilled() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        let store = simulator.backup();
+        simulator.leave_hole(1, 0, DOWNTIME);
+        let with_hole = simulator.backup();
+        simulator.run_for(SETTLE_TIME);
+        simulator.return_store(store, DOWNTIME);
+        simulator.run_until(|simulator| simulator.oracle.events[0].acked_seq == Some(1));
+        simulator.crash_sender(DOWNTIME);
+        simulator.return_store(with_hole, DOWNTIME);
+    });
+}
