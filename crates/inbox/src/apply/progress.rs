@@ -47,7 +47,7 @@ impl<'a> BatchProgress<'a> {
 
     /// Returns whether the consumer may have seen this very message before it went back to a checkpoint.
     pub(super) fn may_have_seen(&self, message: MessageMarker) -> bool {
-        self.passed.may_have_seen(message)
+        self.passed.may_have_seen(&self.batch.stream_created, message)
     }
 
     /// Returns the end of the sequences that are read again after a rollback, or 0. Their gaps are not new.

@@ -301,14 +301,15 @@ impl Passed {
     }
 
     /// Returns whether the consumer may have seen this very message before it went back to a checkpoint.
-    pub(crate) fn may_have_seen(&self, message: MessageMarker) -> bool {
+    pub(crate) fn may_have_seen(&self, stream_created: &str, message: MessageMarker) -> bool {
         let Some(reread) = self.reread.filter(|reread| reread.may_have_seen(message)) else { return false };
         // An earlier store has returned if the consumer has seen a newer message at this sequence or before it.
         let sequences = reread.after.stream_seq + 1..=message.stream_seq;
         let is_newer = |seen: MessageMarker| sequences.contains(&seen.stream_seq) && seen.stored_at > message.stored_at;
         let lacked_it =
             |range: &PassedRange| range.history.has_gap_at(message.stream_seq) || range.history.markers().any(is_newer);
-        let mut covering = self.ranges.iter().filter(|range| range.last.stream_seq >= message.stream_seq).peekable();
+        let of_stream = self.ranges.iter().filter(|range| range.stream_created == stream_created);
+        let mut covering = of_stream.filter(|range| range.last.stream_seq >= message.stream_seq).peekable();
         covering.peek().is_none() || !covering.all(lacked_it)
     }
 
