@@ -435,7 +435,7 @@ impl LossCheck {
         if !self.head.is_empty_at(ack, ids) {
             return self.head.has_lost(ack, ids);
         }
-        let provisional = self.provisional.as_mut().filter(|_| !history.is_left);
+        let provisional = self.provisional.as_mut();
         let is_in_hole =
             provisional.is_some_and(|provisional| provisional.on_empty(history, &self.head, self.probed_at));
         is_in_hole || (history.is_reported && !self.head.is_queue)

@@ -336,6 +336,22 @@ fn event_is_overtaken_across_a_scheduled_version_and_by_a_new_aggregate() {
 }
 
 #[test]
+fn event_that_has_returned_without_a_refill_is_reported_again_in_a_hole() {
+    let mut sender = Sender::new();
+    sender.may_refill = false;
+    sender.write(2);
+    let store = (sender.head.clone(), sender.messages.clone());
+    sender.delete(2..=2);
+    sender.head.last_seq = 1;
+    sender.restart_server();
+    assert_eq!(sender.check(), Some(2));
+    (sender.head, sender.messages) = store;
+    assert_eq!(sender.check(), None);
+    sender.cut_power(2..=2);
+    assert_eq!(sender.check(), Some(2));
+}
+
+#[test]
 fn lower_version_that_was_inserted_later_overtakes_nothing() {
     let mut sender = Sender::new();
     sender.write(2);
