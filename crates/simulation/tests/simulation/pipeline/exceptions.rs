@@ -140,7 +140,13 @@ impl Oracle {
             return Some(if copy.was_absent { Exception::RepeatedLoss } else { Exception::UnrecordedAck });
         }
         if event.is_dead {
-            return None;
+            // A repeat without the header may have been waiting behind the copy that was given up.
+            let repeat = earlier.iter().skip(1).find(|id| !event.copies[*id].is_refill)?;
+            let is_same_copy = *repeat == earlier[0];
+            return match is_same_copy {
+                true => self.excuse_unrecognized_copy(&event.copies[repeat]),
+                false => Some(Exception::UnrecordedAck),
+            };
         }
         // Every passed copy needs an exception, and `None` is less than any.
         let passed = event.copies.values().filter(|other| other.is_passed);

@@ -769,3 +769,21 @@ fn corrected_ack_whose_sequence_is_empty_in_the_next_store_is_refilled() {
         simulator.return_store(with_hole, DOWNTIME);
     });
 }
+
+#[test]
+fn sequence_of_an_earlier_stream_hides_no_old_event_that_returns_in_a_hole() {
+    run(Settings { may_refill: false, retention: Some(SETTLE_TIME), ..DEFAULTS }, |simulator| {
+        simulator.write_events(&[1, 1, 1], Ordinary);
+        simulator.remove_stream();
+        simulator.run_for(MINUTE);
+        simulator.write_events(&[2], Ordinary);
+        simulator.crash_receiver(2 * SETTLE_TIME);
+        simulator.write_events(&[3], Ordinary);
+        let store = simulator.backup();
+        simulator.leave_hole(1, 0, DOWNTIME);
+        simulator.run_for(DOWNTIME);
+        simulator.publish_foreign(1);
+        simulator.run_for(2 * SETTLE_TIME);
+        simulator.return_store(store, DOWNTIME);
+    });
+}

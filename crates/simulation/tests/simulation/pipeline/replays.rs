@@ -206,7 +206,9 @@ impl Oracle {
         let is_ahead = |other: &usize| {
             let is_later = replay.has_run.contains_key(&index) && replay.turn_of(*other) > replay.turn_of(index);
             let other = &self.events[*other];
-            is_later && other.aggregate == self.events[index].aggregate && other.is_applied
+            // An event that has lost its record can wait in the replay although it was applied long before.
+            let has_taken_turn = other.is_applied && !other.is_replayed;
+            is_later && other.aggregate == self.events[index].aggregate && has_taken_turn
         };
         if replay.has_run.keys().chain(replay.waited.keys()).any(is_ahead) {
             self.fail(Invariant::Ordered, index, "is applied after an event whose turn in the replay is later");
