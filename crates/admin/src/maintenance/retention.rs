@@ -162,11 +162,13 @@ impl RetentionClass {
         })
     }
 
-    /// Returns the statement that deletes a row. It leaves the webhooks to their trigger, unless that is missing.
+    /// Returns the statement that deletes a row. It leaves the deliveries to their trigger, unless that is missing.
     fn delete_for(self, conn: &Connection) -> Result<&'static str> {
+        const BESIDE_TRIGGER: &str =
+            concat!("DELETE FROM outbox_events WHERE seq = ?1 AND ", is_published!(), " AND ", is_passed!());
         let queries = self.queries_for(conn)?;
         let is_protected = self == RetentionClass::Published && webhooks::is_backlog_protected(conn)?;
-        Ok(if is_protected { self.queries().delete } else { queries.delete })
+        Ok(if is_protected { BESIDE_TRIGGER } else { queries.delete })
     }
 
     fn queries(self) -> RetentionQueries {
