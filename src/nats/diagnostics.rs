@@ -4,12 +4,13 @@
 //! nats-server 2.11.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_nats::HeaderMap;
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -152,14 +153,19 @@ impl Inspector {
             ));
         }
         let api = self.api(settings);
-        let denied = self.permission_errors.watch(subject);
-        tokio::select! {
+        let mut denied = pin!(self.permission_errors.watch(subject));
+        let denied = tokio::select! {
             biased;
-            denied = denied => match denied {
-                PermissionError::Publish(_) => TraceResult::Forbidden,
-                PermissionError::Inbox(_) => TraceResult::Skipped(denied.to_string()),
+            denied = &mut denied => denied,
+            // The error may have been recorded while the trace was being polled.
+            result = self.trace(&api, subject) => match denied.now_or_never() {
+                Some(denied) => denied,
+                None => return result.unwrap_or_else(TraceResult::Skipped),
             },
-            result = self.trace(&api, subject) => result.unwrap_or_else(TraceResult::Skipped),
+        };
+        match denied {
+            PermissionError::Publish(_) => TraceResult::Forbidden,
+            PermissionError::Inbox(_) => TraceResult::Skipped(denied.to_string()),
         }
     }
 
@@ -191,11 +197,25 @@ impl Inspector {
             // which at least tests the permission.
             _ = inbox_denied => {
                 self.send_trace_message(subject, api.subject("STREAM.INFO")).await?;
-                // The server replies in order, so a permission error for the test message arrives before this response.
-                api.stream_info().await.map_err(|error| error.to_string())?;
+                self.await_permission_errors(api, subject).await?;
                 Ok(TraceResult::Allowed)
             }
         }
+    }
+
+    /// Waits until the errors for all earlier messages are recorded. The user must lack the permission to publish to an
+    /// inbox.
+    ///
+    /// The client reports errors in order, but in a task of its own, so the response to a later request can overtake them.
+    /// Another error cannot.
+    async fn await_permission_errors(&self, api: &Api, subject: &str) -> Result<(), String> {
+        let inbox = self.client.new_inbox();
+        let denied = self.permission_errors.watch(&inbox);
+        self.send_trace_message(subject, inbox).await?;
+        api.stream_info().await.map_err(|error| error.to_string())?;
+        // The permissions may have been reloaded.
+        let _ = tokio::time::timeout(TRACE_TIMEOUT, denied).await;
+        Ok(())
     }
 
     async fn send_trace_message(&self, subject: &str, destination: String) -> Result<(), String> {
