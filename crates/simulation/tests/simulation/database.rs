@@ -104,7 +104,9 @@ impl Database {
     /// Empties every table and resets the counters, as a test suite's database cleaner would.
     pub(crate) fn clear(&mut self) {
         // Sorting by name clears the outbox before the tables that its triggers write to, and `sqlite_sequence` last.
-        const TABLES: &str = "SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name";
+        // The webhooks come first, or their trigger would keep the undelivered events of a run that has failed.
+        const TABLES: &str =
+            "SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name NOT GLOB 'outboxd_webhook*', name";
         let emptied = self.write(|tx| {
             let mut statement = tx.prepare_cached(TABLES)?;
             let tables: Vec<String> = statement.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
