@@ -19,7 +19,7 @@ use crate::daemon::supervisor::{ActorTree, RootArgs, SettingsUpdate};
 use crate::daemon::{StartError, fail, store_failure};
 use crate::database::commit_watcher::{self, CommitSource, CommitWatcher, WatchEvent};
 use crate::database::pool::Store;
-use crate::database::{ActorSlot, DatabaseContext, LeaderStatus};
+use crate::database::{ActorSlot, DatabaseContext, LeaderStatus, last_close};
 use crate::exit::Exit;
 use crate::inbox::consumer::{ConsumerArgs, ConsumerMsg};
 use crate::limits;
@@ -132,6 +132,7 @@ impl Database {
         if let Some(commits) = commits {
             database.watch_commits(commits, config.database.watch).await.map_err(store_failure)?;
         }
+        database.tasks.spawn(last_close::run(database.context.clone(), config.database.watch == Watch::Poll));
         if runs_captures {
             database.captures.start(&config, leadership, connection).await.map_err(store_failure)?;
         }

@@ -15,10 +15,9 @@ use crate::config::{Checkpoint, Config};
 use crate::control::ControlMsg;
 use crate::daemon::database::{Database, Destinations};
 use crate::daemon::shutdown::locked_out;
-use crate::daemon::start::{commit_source, reload_before_takeover, store_failure};
+use crate::daemon::start::{commit_source, file_policy, reload_before_takeover, store_failure};
 use crate::daemon::{Daemon, StartError, fail, reload};
 use crate::database::DatabaseContext;
-use crate::database::policy::FilePolicy;
 use crate::database::pool::{Store, StoreOptions};
 use crate::exit::Exit;
 use crate::limits;
@@ -284,7 +283,7 @@ impl Daemon {
             clock,
             shared_status: services.database.status.clone(),
             metrics: services.metrics.clone(),
-            policy: FilePolicy::ALWAYS_OPEN,
+            policy: file_policy(&config, &self.signals),
         };
         let handlers = self.options.handlers.clone();
         let destinations = Destinations { broker: self.broker.clone(), endpoints: self.webhooks.endpoints() };

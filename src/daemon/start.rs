@@ -208,7 +208,7 @@ impl Daemon {
             clock: clock.clone(),
             shared_status: shared_status.database.clone(),
             metrics: metrics.clone(),
-            policy: FilePolicy::ALWAYS_OPEN,
+            policy: file_policy(config, signals),
         };
         let handlers = options.handlers.clone();
         let reload = reload_before_takeover(control.0.clone());
@@ -264,6 +264,11 @@ pub(super) fn database_services(
 
 pub(super) fn commit_source(signals: &Signals) -> CommitSource {
     if signals.is_from_process() { CommitSource::OtherProcesses } else { CommitSource::Embedded }
+}
+
+pub(super) fn file_policy(config: &Config, signals: &Signals) -> FilePolicy {
+    let is_shared = signals.is_from_process() && config.capture.database.is_none();
+    if is_shared { FilePolicy::SHARED } else { FilePolicy::ALWAYS_OPEN }
 }
 
 /// Tells HTTP ingest the source and, if there is a stream, the subjects that events must fit into.

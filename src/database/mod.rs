@@ -8,6 +8,7 @@ pub(crate) mod commit_watcher;
 pub(crate) mod current_store;
 pub(crate) mod directory_watcher;
 mod disk_monitor;
+pub(crate) mod last_close;
 mod pinned_snapshot;
 pub mod policy;
 pub mod pool;

@@ -24,13 +24,13 @@ use tokio::sync::{Semaphore, SemaphorePermit, SetOnce};
 
 use crate::database::pinned_snapshot::PinnedSnapshot;
 use crate::database::wal_watcher::WalWatcher;
-use idle::EmptyWal;
+use idle::CompleteFile;
 use outboxd_admin::maintenance::lock::SharedLock;
 use outboxd_core::maintenance::upgrade;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
-use outboxd_store::sqlite::locks::{self, LockInspector};
+use outboxd_store::sqlite::locks::LockInspector;
 use outboxd_store::sqlite::separate_wal::{self, ExpendableCommits};
 use outboxd_store::sqlite::wal::{self, TruncateResult};
 use outboxd_store::sqlite::writes::WriteTracker;
@@ -102,8 +102,8 @@ struct Inner {
     yields_to_replicator: bool,
     database_identity: FileIdentity,
     wal_identity: Mutex<Option<FileIdentity>>,
-    /// Set from [`Store::empty_wal`] until the next commit.
-    empty_wal: Mutex<Option<EmptyWal>>,
+    /// Set from [`Store::complete_file`] or [`Store::empty_wal`] until the next commit.
+    complete_file: Mutex<Option<CompleteFile>>,
     /// A second descriptor of the WAL, for fsync. Closing it is safe because SQLite holds no lock on that file.
     wal_file: Mutex<Option<(FileIdentity, File)>>,
     notes: Vec<String>,
@@ -175,7 +175,7 @@ impl Store {
             yields_to_replicator: options.yields_to_replicator,
             database_identity,
             wal_identity: Mutex::new(FileIdentity::from_path(&connection::sidecar(&path, "-wal"))),
-            empty_wal: Mutex::new(None),
+            complete_file: Mutex::new(None),
             wal_file: Mutex::new(None),
             notes: opened.notes,
             loss_error: SetOnce::new(),
@@ -328,7 +328,7 @@ impl Store {
 
     /// Returns whether checkpoints are left to another process only because that has the file open.
     pub(super) fn is_yielding_to_replicator(&self) -> bool {
-        self.0.yields_to_replicator && locks::is_open_elsewhere(self.path())
+        self.0.yields_to_replicator && self.is_open_elsewhere()
     }
 
     fn truncate_timeout(&self) -> Option<Duration> {
@@ -426,6 +426,11 @@ impl Store {
 
     pub(super) fn wal_watcher(&self) -> Option<&WalWatcher> {
         self.0.wal_watcher.get().map(Arc::as_ref)
+    }
+
+    /// Returns whether another process has the database open.
+    pub(super) fn is_open_elsewhere(&self) -> bool {
+        self.0.database_locks.is_connected()
     }
 
     /// Returns the view of the locks held by other processes.

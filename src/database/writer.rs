@@ -45,7 +45,6 @@ use crate::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_relay::publisher::jobs::NextWrite;
 use outboxd_store::sqlite::connection::{self, Synchronous};
 use outboxd_store::sqlite::error::{Result, StoreError};
-use outboxd_store::sqlite::locks;
 use outboxd_store::sqlite::writes::WriteTracker;
 use outboxd_store::sqlite::writes::inbox_gaps::InboxGaps;
 use outboxd_store::suggestion::Target;
@@ -440,7 +439,7 @@ impl WriterState {
 
 /// Returns whether it is certain that nobody else has the database open.
 fn is_alone(store: &Store) -> bool {
-    !store.writes().is_embedded() && !locks::is_open_elsewhere(store.path())
+    !store.writes().is_embedded() && !store.is_open_elsewhere()
 }
 
 #[cfg(test)]

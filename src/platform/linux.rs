@@ -18,7 +18,7 @@ use rustix::process::{Gid, Uid};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
 pub(crate) use directories::DirectoryNotifier;
-pub(crate) use inotify::{FileNotifier, OpenWatcher, WalNotifier};
+pub(crate) use inotify::{CloseNotifier, FileNotifier, OpenWatcher, WalNotifier};
 pub(crate) use processes::*;
 
 /// Directories whose secrets are safe whatever their mode. systemd credentials are protected by ACLs. The kernel's

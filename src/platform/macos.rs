@@ -110,6 +110,20 @@ impl WalNotifier {
 
 /// Has no values, for the same reason as [`WalNotifier`].
 #[derive(Debug)]
+pub(crate) enum CloseNotifier {}
+
+impl CloseNotifier {
+    pub(crate) fn new(_: &Path) -> io::Result<Self> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    pub(crate) async fn closed(&self) {
+        match *self {}
+    }
+}
+
+/// Has no values, for the same reason as [`WalNotifier`].
+#[derive(Debug)]
 pub(crate) enum FileNotifier {}
 
 impl FileNotifier {

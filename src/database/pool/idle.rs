@@ -9,9 +9,9 @@ use super::Store;
 use outboxd_store::sqlite::error::{Result, StoreError};
 use outboxd_store::sqlite::wal;
 
-/// The state of a database whose WAL is empty. SQLite does not write to its file before the next commit.
+/// The state of a database file that has every commit. SQLite does not write to its file before the next commit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct EmptyWal {
+pub(super) struct CompleteFile {
     /// The commit counter of the WAL index.
     commits: u32,
     file: (u64, SystemTime),
@@ -27,32 +27,46 @@ impl Store {
         .await
     }
 
-    /// Like [`checkpoint`](Self::checkpoint), but also truncates the WAL if no other process has a transaction open.
-    /// Another file can then take the database's name or overwrite it, and inherits nothing.
-    pub(in crate::database) async fn empty_wal(&self) -> Result<()> {
+    /// Like [`checkpoint`](Self::checkpoint), and also begins to watch for a backup that is copied over the file.
+    pub(in crate::database) async fn complete_file(&self) -> Result<()> {
         self.run_checkpoint(|store, conn| {
-            let begin = || store.ensure_not_replaced().map(|()| store.writes().begin_truncation());
-            wal::truncate_if_unused(conn, store.holders(), begin)?;
-            let header = store.holders().header();
-            let file = if header.frames == 0 { size_and_time(store.path()) } else { None };
-            *store.0.empty_wal.lock() = file.map(|file| EmptyWal { commits: header.commits, file });
+            wal::checkpoint(conn);
+            store.record_complete_file();
             Ok(())
         })
         .await
     }
 
-    /// Returns whether the file has changed although its WAL has been empty, as it does when a backup is copied over
-    /// it. It keeps its inode then.
+    /// Like [`complete_file`](Self::complete_file), but also truncates the WAL if no other process has a transaction open.
+    /// Another file can then take the database's name or overwrite it, and inherits nothing.
+    pub(in crate::database) async fn empty_wal(&self) -> Result<()> {
+        self.run_checkpoint(|store, conn| {
+            let begin = || store.ensure_not_replaced().map(|()| store.writes().begin_truncation());
+            wal::truncate_if_unused(conn, store.holders(), begin)?;
+            store.record_complete_file();
+            Ok(())
+        })
+        .await
+    }
+
+    fn record_complete_file(&self) {
+        let header = self.holders().header();
+        let file = if header.is_checkpointed() { size_and_time(self.path()) } else { None };
+        *self.0.complete_file.lock() = file.map(|file| CompleteFile { commits: header.commits, file });
+    }
+
+    /// Returns whether the file has changed although it had every commit, as it does when a backup is copied over it. It
+    /// keeps its inode then.
     pub(super) fn was_overwritten(&self) -> bool {
-        let mut state = self.0.empty_wal.lock();
-        let Some(empty) = *state else { return false };
+        let mut state = self.0.complete_file.lock();
+        let Some(complete) = *state else { return false };
         // A checkpoint that changes the file follows a commit, so the counter must be read second.
         let file = size_and_time(self.path());
-        if self.holders().header().commits != empty.commits {
+        if self.holders().header().commits != complete.commits {
             *state = None;
             return false;
         }
-        file != Some(empty.file)
+        file != Some(complete.file)
     }
 
     /// Returns [`StoreError::Replaced`] in place of a corruption error if the file was overwritten.

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 use outboxd_capture::external::reader::FileUse;
 use outboxd_store::sqlite::connection::{parent_dir, sidecar};
@@ -76,6 +78,28 @@ impl WalNotifier {
             is_relevant |= event.file_name().is_none_or(|file| file.to_bytes().starts_with(&self.database_name));
         }
         is_relevant
+    }
+}
+
+/// Reports that any process has closed a file.
+#[derive(Debug)]
+pub(crate) struct CloseNotifier(AsyncFd<OwnedFd>);
+
+impl CloseNotifier {
+    pub(crate) fn new(file: &Path) -> io::Result<Self> {
+        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+        inotify::add_watch(&inotify, file, WatchFlags::CLOSE)?;
+        Ok(Self(AsyncFd::with_interest(inotify, Interest::READABLE)?))
+    }
+
+    /// Waits until the file has been closed since the last call. The locks of that descriptor are gone by then.
+    pub(crate) async fn closed(&self) {
+        let mut buffer = [0; 1024];
+        let read = |inotify: &OwnedFd| Ok(rustix::io::read(inotify, &mut buffer)?);
+        if self.0.async_io(Interest::READABLE, read).await.is_err() {
+            // The caller's fallback poll remains.
+            std::future::pending().await
+        }
     }
 }
 

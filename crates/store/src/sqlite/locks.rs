@@ -89,7 +89,7 @@ impl LockInspector {
     }
 
     /// Returns whether another process has the database open. The inspected file must be the database.
-    pub(crate) fn is_connected(&self) -> bool {
+    pub fn is_connected(&self) -> bool {
         self.conflicting_lock(LockKind::Exclusive, SHARED_FIRST, SHARED_SIZE).is_some()
     }
 

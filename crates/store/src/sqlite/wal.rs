@@ -8,6 +8,7 @@
 pub(super) mod frames;
 pub mod idle;
 pub(crate) mod index;
+pub mod last_close;
 
 use std::cell::Cell;
 use std::path::Path;

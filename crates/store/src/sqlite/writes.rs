@@ -41,6 +41,8 @@ struct State {
     /// The commit counter of the WAL index at the end of our last transaction.
     commits_after_own: Option<u32>,
     last_external_commit: Option<Instant>,
+    /// The commit counter at the last of our transactions that followed an external commit.
+    commits_after_external: Option<u32>,
     /// The external commits that were found at the start of our transactions. The watcher may report them too.
     recent_commits: RecentCommits,
     /// When the writer began to wait for the lock.
@@ -150,8 +152,21 @@ impl WriteTracker {
     /// lock, before [`Self::begin`]. `commits` is the counter of the WAL index. The first transaction assumes a commit.
     pub fn observe_commits(&self, commits: u32) {
         if self.is_external_commit(commits) {
-            self.state.lock().recent_commits.record(Instant::now());
+            let mut state = self.state.lock();
+            state.recent_commits.record(Instant::now());
+            state.commits_after_external = Some(commits);
         }
+    }
+
+    /// Returns what the counter of the WAL index was after the latest commit of another process. `commits` is the counter
+    /// now.
+    pub fn latest_external_commit(&self, commits: u32) -> Option<u32> {
+        if self.is_external_commit(commits) { Some(commits) } else { self.state.lock().commits_after_external }
+    }
+
+    /// Returns whether one of our writes is in progress.
+    pub fn is_writing(&self) -> bool {
+        self.state.lock().active > 0
     }
 
     /// Returns how often other processes have committed between our recent transactions.

@@ -1,0 +1,110 @@
+//! Decides how the daemon makes up for the application's last close.
+//!
+//! SQLite's last connection checkpoints the WAL and deletes it, and users rely on that when they copy, move or overwrite
+//! the file. The daemon's connections keep the application's from being the last. So while no other process has the file
+//! open, the daemon takes these steps itself:
+//!
+//! | When | Step | Afterwards |
+//! |---|---|---|
+//! | At once, if another process has committed | [`Step::Checkpoint`] | A copy of the file has every commit. |
+//! | After [`EMPTY_AFTER`] without activity | [`Step::EmptyWal`] | No frame can be applied to another file. |
+//!
+//! A checkpoint blocks nobody. Emptying the WAL takes the write lock and slows the next commits down, so it waits until
+//! neither a backlog nor an application that connects for each request is in the middle of its work.
+
+use std::time::{Duration, Instant};
+
+use super::index::WalIndexHeader;
+
+/// Longer than the gaps between the commits of a backlog.
+const EMPTY_AFTER: Duration = Duration::from_millis(20);
+
+/// The state of a database at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Sample {
+    pub index: WalIndexHeader,
+    /// Whether the WAL file has any contents.
+    pub has_wal: bool,
+    /// Whether another process has the file open.
+    pub is_shared: bool,
+    /// Whether the daemon is writing, or a process has closed the file since the previous sample.
+    pub is_active: bool,
+    /// The commit counter after the latest commit of another process.
+    pub external_commit: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    Checkpoint,
+    EmptyWal,
+}
+
+/// What the earlier samples have shown.
+#[derive(Debug)]
+pub struct LastClose {
+    commits: u32,
+    active_at: Instant,
+    /// The latest [`Sample::external_commit`] that a checkpoint has been due for.
+    checkpointed: Option<u32>,
+}
+
+impl LastClose {
+    pub fn new(now: Instant) -> Self {
+        Self { commits: 0, active_at: now, checkpointed: None }
+    }
+
+    /// Returns the step that is due, if any.
+    pub fn next(&mut self, sample: Sample, now: Instant) -> Option<Step> {
+        let has_committed = std::mem::replace(&mut self.commits, sample.index.commits) != sample.index.commits;
+        if has_committed || sample.is_shared || sample.is_active {
+            self.active_at = now;
+        }
+        if sample.is_shared {
+            return None;
+        }
+        let is_new = std::mem::replace(&mut self.checkpointed, sample.external_commit) != sample.external_commit;
+        if is_new && !sample.index.is_checkpointed() {
+            return Some(Step::Checkpoint);
+        }
+        let quiet = now - self.active_at;
+        (sample.has_wal && quiet >= EMPTY_AFTER).then_some(Step::EmptyWal)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a database whose WAL has this many commits, the first of them by another process.
+    fn with_commits(commits: u32) -> Sample {
+        let mut sample = Sample { has_wal: true, external_commit: Some(1), ..Sample::default() };
+        sample.index.commits = commits;
+        sample.index.frames = commits;
+        sample
+    }
+
+    /// Takes one sample every ten milliseconds.
+    fn run<const N: usize>(samples: [Sample; N]) -> [Option<Step>; N] {
+        let mut now = Instant::now();
+        let mut policy = LastClose::new(now);
+        samples.map(|sample| {
+            now += Duration::from_millis(10);
+            policy.next(sample, now)
+        })
+    }
+
+    #[test]
+    fn close_of_the_application_is_followed_by_a_checkpoint_and_then_an_empty_wal() {
+        let closed = with_commits(1);
+        let open = Sample { is_shared: true, ..closed };
+        let steps = run([open, open, open, open, closed, closed]);
+        assert_eq!(steps, [None, None, None, None, Some(Step::Checkpoint), Some(Step::EmptyWal)]);
+    }
+
+    #[test]
+    fn backlog_is_interrupted_by_one_checkpoint_only() {
+        let writing = Sample { is_active: true, ..with_commits(3) };
+        let steps = run([with_commits(2), with_commits(3), writing, writing, with_commits(4), with_commits(4)]);
+        assert_eq!(steps, [Some(Step::Checkpoint), None, None, None, None, None]);
+    }
+}
