@@ -60,6 +60,7 @@ pub(crate) fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
         source_column: args.source_column,
         ..load
     };
+    config::check_discovered_file(&load).map_err(|problems| context::report_problems(&problems))?;
     let loaded = config::load(&load).map_err(|problems| context::report_problems(&problems))?;
     // The log is read in other directories.
     let absolute = |path: &Option<PathBuf>| path.as_ref().and_then(|path| std::path::absolute(path).ok());

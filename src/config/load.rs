@@ -343,6 +343,16 @@ pub fn load_lenient(options: &LoadOptions) -> Option<Config> {
     (locations.contains_key(&(DATABASE_PATH, 0)) && !invalid.contains(&(DATABASE_PATH, 0))).then_some(reading.config)
 }
 
+/// Returns the absolute path and the text of the file that [`load`] would read although nothing names it.
+pub(super) fn discovered_file(options: &LoadOptions) -> Option<(PathBuf, String)> {
+    if options.text.is_some() || options.named_file().is_some() {
+        return None;
+    }
+    let path = std::path::absolute(find_file(options).ok()??).ok()?;
+    let text = decode(&path, &read_file(&path).ok()?).ok()?;
+    Some((path, text))
+}
+
 /// Returns the file to read, or `None` if there is none and an override names the database.
 ///
 /// An explicitly named file must exist. Falling back to another one would silently start a different configuration.

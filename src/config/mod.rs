@@ -7,6 +7,7 @@
 mod coerce;
 mod connection_string;
 mod convert;
+mod discovered;
 pub(crate) mod endpoint_url;
 mod files;
 mod generate;
@@ -26,6 +27,8 @@ mod tenants;
 mod validate;
 pub mod value;
 
+pub(crate) use discovered::PACKAGED;
+pub use discovered::check_discovered_file;
 pub(crate) use files::EndpointFiles;
 pub use generate::{default_file, schema};
 pub use keys::{Config, Handler, Http, Inbox, Nats, Stream, Webhook};

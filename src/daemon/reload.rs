@@ -145,6 +145,7 @@ impl<D: Reconfigurable> Daemon<D> {
     /// Attempts the reload, and returns its warnings. `plan` receives the differences even if they are rejected.
     async fn try_reload(&mut self, plan: &mut ReloadPlan) -> Result<Vec<String>, String> {
         self.user.check_readable("the configuration", &self.loaded.path)?;
+        config::check_discovered_file(&self.options.load).map_err(|problems| problems.to_string())?;
         let mut new = config::load(&self.options.load).map_err(|problems| problems.to_string())?;
         if !new.inbox_errors.is_empty() {
             return Err(Problems(new.inbox_errors).to_string());

@@ -124,6 +124,53 @@ impl Fixture {
 }
 
 #[test]
+fn discovered_file_is_refused_only_for_another_existing_database() {
+    let fixture = Fixture(tempfile::tempdir().unwrap());
+    let root = fixture.0.path();
+    std::fs::create_dir(root.join("tenants")).unwrap();
+    for name in ["live.db", "outboxd.db", "staging.db", "tenants/a.db"] {
+        fixture.file(name, "");
+    }
+    std::os::unix::fs::symlink("live.db", root.join("link.db")).unwrap();
+    let inline = "[database]\npath = 'live.db'";
+    let external = "[capture]\ndatabase = 'live.db'";
+    let tenants = "[database]\npath = 'tenants/{tenant}.db'";
+    let untouched = config::default_file();
+    for (text, database, capture_from, is_refused) in [
+        (inline, Some("staging.db"), None, true),
+        (inline, Some("new.db"), None, true),
+        (inline, Some("link.db"), None, false),
+        (inline, None, None, false),
+        (external, None, Some("staging.db"), true),
+        (external, Some("staging.db"), None, true),
+        (external, Some("outboxd.db"), Some("link.db"), false),
+        (tenants, Some("staging.db"), None, true),
+        (tenants, Some("tenants/a.db"), None, false),
+        ("[database]\npath = 'missing.db'", Some("staging.db"), None, false),
+        ("source = 'shared'", Some("staging.db"), None, false),
+        (untouched.as_str(), Some("staging.db"), None, false),
+    ] {
+        let file = fixture.file("config.toml", text);
+        let options = LoadOptions {
+            database: database.map(|name| root.join(name)),
+            capture_from: capture_from.map(|name| root.join(name)),
+            ..fixture.options(None, None, &["config.toml"])
+        };
+        let refusal = config::check_discovered_file(&options).err().map(|problems| problems.to_string());
+        assert_eq!(refusal.is_some(), is_refused, "{text} {database:?} {capture_from:?}");
+        for way_out in [file.to_str().unwrap(), "/dev/null"] {
+            assert!(refusal.iter().all(|text| text.contains(&format!("--config {way_out}"))), "{refusal:?}");
+            config::check_discovered_file(&LoadOptions { path: Some(way_out.into()), ..options.clone() }).unwrap();
+        }
+    }
+
+    fixture.file("config.toml", inline);
+    let environment = vec![("OUTBOXD_DATABASE_PATH".to_owned(), root.join("staging.db").display().to_string())];
+    config::check_discovered_file(&LoadOptions { environment, ..fixture.options(None, None, &["config.toml"]) })
+        .unwrap();
+}
+
+#[test]
 fn only_the_first_existing_file_is_read() {
     let fixture = Fixture(tempfile::tempdir().unwrap());
     for name in ["flag", "variable", "etc", "here"] {

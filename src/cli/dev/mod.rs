@@ -72,6 +72,7 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
         private_broker: Some(0),
         ..load
     };
+    config::check_discovered_file(&load).map_err(|problems| context::report_problems(&problems))?;
     let mut tables = args.capture;
     // The tables of another file are declared. Those of the outbox's own get a capture that outlasts this command.
     let is_external = Context::load_quietly(&load)

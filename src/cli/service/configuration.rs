@@ -7,10 +7,7 @@ use super::refusal::Refusal;
 use super::unit::Unit;
 use crate::cli::CliError;
 use crate::cli::context::report_problems;
-use crate::config::{self, LoadOptions, LoadedConfig};
-
-/// The configuration that the Debian package installs.
-const PACKAGED: &str = include_str!("../../../packaging/config.toml");
+use crate::config::{self, LoadOptions, LoadedConfig, PACKAGED};
 
 /// The configuration as the service will load it, which is without the flags and variables of this process.
 pub(super) struct ServiceConfig {
