@@ -34,6 +34,7 @@ impl Exit {
         match error {
             StoreError::NoFile { .. }
             | StoreError::NoTables { .. }
+            | StoreError::Overwritten { .. }
             | StoreError::Replaced { .. }
             | StoreError::SeparateWal { .. }
             | StoreError::LostLocks { .. }

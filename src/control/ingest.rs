@@ -125,7 +125,7 @@ impl Ingest {
     /// Returns [`IngestError::Timeout`] or the error of the job.
     pub(crate) async fn read_for_monitoring<T: Send + 'static>(
         &self,
-        job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
+        job: impl FnOnce(&Connection) -> Result<T, StoreError> + Clone + Send + 'static,
     ) -> Result<T, IngestError> {
         timeout_after(self.timeout, self.store.get()?.read_for_monitoring(job)).await
     }

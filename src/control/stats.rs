@@ -52,7 +52,7 @@ pub(crate) fn read_check(store: CurrentStore) -> ReadCheck {
         Box::pin(async move {
             let store = store?;
             store.ensure_no_fatal_error()?;
-            store.read(statistics::check_readable).await
+            store.check(statistics::check_readable).await
         })
     })
 }

@@ -1,4 +1,4 @@
-//! Closes the database for `outboxd maintenance` or for a program with a separate WAL, and opens it again.
+//! Closes the database for `outboxd maintenance`, a program with a separate WAL or a restore, and opens it again.
 //!
 //! The actors and the store are stopped and later restarted. The NATS connection, HTTP, the control socket and the
 //! watchdog keep running. If the `maintenance` command was killed, the daemon completes the interrupted work before it
@@ -28,7 +28,7 @@ use outboxd_admin::maintenance::lock::{self, SharedLock};
 use outboxd_admin::maintenance::session::{Maintenance, Observer};
 use outboxd_store::sqlite::connection::ConnectionSettings;
 use outboxd_store::sqlite::error::{StoreError, chain};
-use outboxd_store::sqlite::permissions;
+use outboxd_store::sqlite::{closed_file, permissions};
 use outboxd_tenants as tenants;
 
 /// Interval between two checks for a maintenance request.
@@ -36,6 +36,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Interval between two attempts to open a database that maintenance left unusable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between two checks for the end of a copy over the database.
+const COPY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Opens the store, after finishing an interrupted maintenance. The lock must be held until the store is closed.
 ///
@@ -143,6 +146,14 @@ impl Observer for RecoveryObserver {
     }
 }
 
+/// Why the daemon has closed the database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Closure {
+    Maintenance,
+    SeparateWal,
+    Overwritten,
+}
+
 /// Waits for maintenance to finish and opens the store.
 ///
 /// Errors other than corruption are retried, because the database may still become usable: the command started by a
@@ -152,8 +163,12 @@ async fn reopen(
     path: &Path,
     config: &Config,
     shared_status: &SharedDatabaseStatus,
+    closure: Closure,
 ) -> Result<(Store, Option<SharedLock>), StartError> {
     loop {
+        while closure == Closure::Overwritten && closed_file::is_being_overwritten(path) {
+            tokio::time::sleep(COPY_POLL_INTERVAL).await;
+        }
         let delay = match open(path, config, None).await {
             Ok(opened) => return Ok(opened),
             Err(StoreError::Maintenance { .. }) => limits::PROBE_INTERVAL,
@@ -187,7 +202,7 @@ impl Daemon {
             tracing::warn!("some delivery results were not recorded; their events will be recovered after maintenance");
         }
         self.close(is_drained, DatabasePhase::Maintenance).await;
-        self.resume_when_possible("maintenance is in progress; reload when it has finished").await?;
+        self.resume_when_possible(Closure::Maintenance).await?;
         tracing::info!("resumed after maintenance");
         ControlFlow::Continue(())
     }
@@ -200,13 +215,32 @@ impl Daemon {
         self.store.set(Err(error));
         self.close(false, DatabasePhase::Starting).await;
         self.database.status.update(|status| status.problems.unwritable = why);
-        self.resume_when_possible("the database is closed; reload when the daemon has opened it again").await?;
+        self.resume_when_possible(Closure::SeparateWal).await?;
         tracing::info!("opened the database again");
         ControlFlow::Continue(())
     }
 
-    /// Waits until the database can be opened. A request for a reload gets `refusal` meanwhile.
-    async fn resume_when_possible(&mut self, refusal: &str) -> ControlFlow<Exit> {
+    /// Drops everything that the actors know about a database that was overwritten, and starts them again when the copy is
+    /// complete. Their takeover compares the file with the stream.
+    pub(super) async fn follow_restore(&mut self, error: StoreError) -> ControlFlow<Exit> {
+        let why = format!("{}; waiting until the file is complete", chain(&error));
+        tracing::warn!("{why}");
+        self.store.set(Err(error));
+        self.close(false, DatabasePhase::Starting).await;
+        self.database.status.update(|status| status.problems.unwritable = why);
+        self.resume_when_possible(Closure::Overwritten).await?;
+        tracing::info!("opened the restored database");
+        ControlFlow::Continue(())
+    }
+
+    /// Waits until the database can be opened. A request for a reload is refused meanwhile.
+    async fn resume_when_possible(&mut self, closure: Closure) -> ControlFlow<Exit> {
+        let refusal = match closure {
+            Closure::Maintenance => "maintenance is in progress; reload when it has finished",
+            Closure::SeparateWal | Closure::Overwritten => {
+                "the database is closed; reload when the daemon has opened it again"
+            }
+        };
         let shared_status = self.database.status.clone();
         let path = self.database.store.path().to_owned();
         // The copies of root-only files were made for the initial configuration and do not apply after a reload.
@@ -215,7 +249,7 @@ impl Daemon {
         } else {
             self.loaded.config.clone()
         };
-        let mut reopening = pin!(reopen(&path, &config, &shared_status));
+        let mut reopening = pin!(reopen(&path, &config, &shared_status, closure));
         let mut wants_reload = false;
         let opened = loop {
             tokio::select! {

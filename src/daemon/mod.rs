@@ -267,11 +267,14 @@ impl Daemon {
                     // The checkpoint of a separate WAL can make the database look corrupt or replaced.
                     let has_separate_wal =
                         matches!(error, StoreError::SeparateWal { .. }) || self.database.store.has_separate_wal().await;
-                    if !has_separate_wal {
-                        return if error.is_corruption() { self.halt(&error).await } else { self.abort(&error).await };
-                    }
                     self.heartbeat.beat();
-                    if let ControlFlow::Break(code) = self.yield_to_separate_wal().await {
+                    let resumed = match error {
+                        _ if has_separate_wal => self.yield_to_separate_wal().await,
+                        StoreError::Overwritten { .. } => self.follow_restore(error).await,
+                        _ if error.is_corruption() => return self.halt(&error).await,
+                        _ => return self.abort(&error).await,
+                    };
+                    if let ControlFlow::Break(code) = resumed {
                         return code;
                     }
                 }

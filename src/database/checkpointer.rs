@@ -21,7 +21,6 @@ use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
 use crate::limits;
 use crate::telemetry::log_repeats;
-use outboxd_admin::reports::statistics;
 use outboxd_store::sqlite::error::chain;
 use outboxd_store::sqlite::wal::TruncateResult;
 use outboxd_store::sqlite::wal::idle::{Commits, IdleDetector};
@@ -161,9 +160,8 @@ impl CheckpointerState {
     /// The application's writes may be failing while the daemon has nothing to write. The writer reports the result of
     /// the probe, whether it fails or succeeds.
     async fn probe_writability(&self) {
-        let free = statistics::sizes(self.context.store.path()).disk_free_bytes;
         if !self.context.shared_status.snapshot().problems.unwritable.is_empty()
-            || free.is_some_and(|free| free < limits::LOW_DISK_BYTES)
+            || self.context.store.is_disk_nearly_full()
         {
             // On a full disk the WAL is the only file we can shrink. Recording results then needs no new space.
             let _ = self.context.store.truncate_wal().await;

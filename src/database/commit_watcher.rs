@@ -12,6 +12,8 @@
 //!
 //! Without inotify, [`WalWatcher`] reports commits every [`limits::COMMIT_POLL`], and the rest works the same way.
 //!
+//! While the store has closed its connections, the thread compares the file's times instead, and reopens a changed file.
+//!
 //! Only changes that matter to the relay are reported: new or modified rows, an outbox that was emptied or restored,
 //! a pause, and an operator's change to a webhook. The relay responds to a schema change by starting a new epoch, which is a write and could make the next
 //! step of a migration fail. While there is nothing to publish, that report is therefore postponed until the schema has
@@ -33,8 +35,8 @@ use outboxd_store::outbox::generation::{self, OutboxGeneration};
 use outboxd_store::outbox::pause::{self, Pause};
 use outboxd_store::outbox::rows;
 use outboxd_store::schema::{self, webhooks};
-use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
-use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::connection::FileIdentity;
+use outboxd_store::sqlite::error::{Result, Step, StoreError, chain};
 use outboxd_store::sqlite::statements::CachedStatements;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_micros(50);
@@ -47,6 +49,9 @@ const UNREAD_TIMEOUT: Duration = Duration::from_millis(100);
 const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(50);
 /// A migration is considered finished this long after its last schema change.
 const MIGRATION_QUIET_PERIOD: Duration = Duration::from_secs(30);
+
+/// How long one attempt to reopen the file waits for another program's lock. The heartbeat pauses meanwhile.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A notification from the commit watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,13 +131,10 @@ impl Drop for CommitWatcher {
 
 struct WatcherThread {
     store: Store,
-    conn: Connection,
     is_embedded: bool,
     stop: Arc<AtomicBool>,
     wal_watcher: Arc<WalWatcher>,
     identity: Option<FileIdentity>,
-    /// `None` before the first poll.
-    data_version: Option<i64>,
     last: OutboxMarkers,
     /// When the postponed schema change is to be reported.
     postponed_until: Option<Instant>,
@@ -146,14 +148,16 @@ struct WatcherThread {
 
 impl WatcherThread {
     fn new(store: Store, source: CommitSource, must_poll: bool) -> Result<Self> {
-        let conn = connection::open(store.path(), Access::Read, &ConnectionSettings::default())?.conn;
+        let mut watched = store.watch_connection().get(store.path())?;
+        watched.data_version = None;
+        let conn = &watched.conn;
         let is_embedded = matches!(source, CommitSource::Embedded);
         if is_embedded {
             store.writes().mark_embedded();
         }
         let wal_watcher = Arc::new(match source {
             CommitSource::Signal(signal) if !must_poll => WalWatcher::Signaled(signal),
-            _ => WalWatcher::new(store.path(), must_poll),
+            _ => WalWatcher::new(store.path(), store.holders().clone(), must_poll),
         });
         if !is_embedded {
             store.set_wal_watcher(wal_watcher.clone());
@@ -161,22 +165,21 @@ impl WatcherThread {
         let identity = FileIdentity::from_path(store.path());
         // The first poll reports all existing work. The pause is read now so that its end is reported too.
         let last = OutboxMarkers {
-            pause: pause::read(&conn)?,
-            seq: generation::highest_seq(&conn)?,
-            schema: schema::cookie(&conn)?,
-            webhooks: webhooks::exist(&conn)?.then_some(0),
+            pause: pause::read(conn)?,
+            seq: generation::highest_seq(conn)?,
+            schema: schema::cookie(conn)?,
+            webhooks: webhooks::exist(conn)?.then_some(0),
             ..OutboxMarkers::default()
         };
+        drop(watched);
         let stop = Arc::default();
         let commit_time = Duration::ZERO;
         Ok(Self {
             store,
-            conn,
             is_embedded,
             stop,
             wal_watcher,
             identity,
-            data_version: None,
             last,
             postponed_until: None,
             own_writes: (0, true),
@@ -194,12 +197,49 @@ impl WatcherThread {
             if std::mem::replace(&mut self.identity, identity) != identity {
                 self.store.record_if_fatal(&StoreError::Replaced { path: self.store.path().to_owned() });
             }
-            if is_woken {
+            if self.store.is_closed() {
+                self.wait_while_closed(report);
+                self.wait_for_commit(report);
+            } else if is_woken {
                 self.wait_for_commit(report);
             } else {
                 self.poll(report);
             }
         }
+    }
+
+    /// Returns when the store has its connections again, or the watcher is stopped.
+    fn wait_while_closed(&mut self, report: &impl Fn(WatchEvent)) {
+        let mut is_woken = true;
+        let mut is_logged = false;
+        while self.store.is_closed() && !self.stop.load(Ordering::Relaxed) {
+            report(WatchEvent::Heartbeat);
+            self.wal_watcher.follow_wal();
+            match self.reopen_if_needed(is_woken) {
+                Ok(true) => {}
+                Ok(false) => is_woken = self.wal_watcher.wait_while_closed(self.safety_poll),
+                Err(error) => {
+                    // The daemon reports a fatal error.
+                    if !error.is_fatal() && !std::mem::replace(&mut is_logged, true) {
+                        tracing::warn!(error = %chain(&error), "cannot open the database again; waiting, no events are lost");
+                    }
+                    std::thread::sleep(MAX_POLL_INTERVAL);
+                    self.wal_watcher.wait(limits::PROBE_INTERVAL);
+                }
+            }
+        }
+    }
+
+    /// Returns whether the store was reopened.
+    fn reopen_if_needed(&self, is_woken: bool) -> Result<bool> {
+        // An application that stays connected gets its first event out sooner. A brief read wakes the watcher too.
+        let has_application = !is_woken && self.store.is_open_elsewhere();
+        let is_due = self.postponed_until.is_some_and(|due| due <= Instant::now());
+        let is_needed = self.store.has_changed_while_closed()? || has_application || is_due;
+        if is_needed {
+            self.store.reopen(REOPEN_TIMEOUT)?;
+        }
+        Ok(is_needed)
     }
 
     /// Polls after a write to the WAL until the writer has committed.
@@ -261,10 +301,15 @@ impl WatcherThread {
     fn poll(&mut self, report: &impl Fn(WatchEvent)) -> bool {
         self.store.writes().wait_for_read(UNREAD_TIMEOUT);
         report(WatchEvent::Heartbeat);
+        let Some(_in_use) = self.store.use_if_open() else { return false };
+        let Ok(mut watched) = self.store.watch_connection().get(self.store.path()) else { return false };
+        let watched = &mut *watched;
+        let commits = self.store.holders().header().commits;
         // All values are read from one snapshot.
-        let Ok(snapshot) = self.conn.unchecked_transaction() else { return false };
+        let Ok(snapshot) = watched.conn.unchecked_transaction() else { return false };
         let Ok(version) = data_version(&snapshot) else { return false };
-        let has_changed = self.data_version.replace(version) != Some(version);
+        watched.commits = Some(commits);
+        let has_changed = watched.data_version.replace(version) != Some(version);
         let is_due = self.postponed_until.take_if(|due| *due <= Instant::now()).is_some();
         if !has_changed && !is_due {
             return false;

@@ -15,7 +15,7 @@ impl CurrentStore {
     /// Returns the open store.
     ///
     /// # Errors
-    /// Returns [`StoreError::Maintenance`] or [`StoreError::SeparateWal`] while the database is closed.
+    /// Returns [`StoreError::Maintenance`], [`StoreError::SeparateWal`] or [`StoreError::Overwritten`] while the database is closed.
     pub(crate) fn get(&self) -> Result<Store> {
         self.0.read().clone()
     }

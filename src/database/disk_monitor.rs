@@ -77,7 +77,7 @@ impl DiskMonitor {
         }
         self.sampled_at = Some(Instant::now());
         let path = context.store.path().to_owned();
-        let Ok(sample) = context.store.read(move |conn| Sample::read(conn, &path)).await else { return };
+        let Ok(sample) = context.store.check(move |conn| Sample::read(conn, &path)).await else { return };
         let path = context.store.path().display().to_string();
         self.record(&sample, &path, context.clock.now(), context.shared_status.tenant());
         context.shared_status.update(|status| {

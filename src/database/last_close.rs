@@ -36,6 +36,11 @@ pub(crate) async fn run(context: DatabaseContext, must_poll: bool) {
     let mut decisions = LastClose::new(Instant::now());
     let mut interval = policy.close_poll_interval;
     loop {
+        if store.is_closed() {
+            wait_while_closed(store, closes.as_ref()).await;
+            decisions = LastClose::new(Instant::now());
+            interval = SAMPLE_INTERVAL;
+        }
         let was_closed = tokio::select! {
             Some(()) = OptionFuture::from(closes.as_ref().map(CloseNotifier::closed)) => true,
             () = tokio::time::sleep(interval) => false,
@@ -47,6 +52,16 @@ pub(crate) async fn run(context: DatabaseContext, must_poll: bool) {
             None => MIN_PAUSE,
         };
         tokio::time::sleep(pause).await;
+    }
+}
+
+/// Has the commit watcher look at the file whenever it is closed, which is how a copy over it ends.
+async fn wait_while_closed(store: &Store, closes: Option<&CloseNotifier>) {
+    loop {
+        tokio::select! {
+            () = store.reopened() => return,
+            Some(()) = OptionFuture::from(closes.map(CloseNotifier::closed)) => store.wake_commit_watcher(),
+        }
     }
 }
 
@@ -67,6 +82,10 @@ async fn perform(context: &DatabaseContext, step: Step) -> Duration {
     let result = match step {
         Step::Checkpoint => context.store.complete_file().await,
         Step::EmptyWal => context.store.empty_wal().await,
+        Step::Close if context.policy.when_alone != WhenAlone::Close => return SAMPLE_INTERVAL,
+        // Without space for a new WAL index, the file could not even be read again.
+        Step::Close if context.store.is_disk_nearly_full() => return RETRY_DELAY,
+        Step::Close => context.store.close_if_unused().await,
     };
     if let Err(error) = result {
         // The writer and the readers hit the same error and report it.

@@ -14,6 +14,7 @@ pub mod policy;
 pub mod pool;
 pub(crate) mod retention_worker;
 mod wal_watcher;
+mod watch_connection;
 pub mod writer;
 
 use std::sync::Arc;

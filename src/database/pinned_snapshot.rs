@@ -127,6 +127,11 @@ impl PinnedSnapshot {
         super::take_connection(&mut state.conn)
     }
 
+    /// Replaces the connection that was [taken](Self::take_connection).
+    pub(super) fn set_connection(&self, conn: Connection) {
+        self.state.lock().conn = conn;
+    }
+
     /// Releases the snapshot and runs `job` on the connection.
     pub(super) fn with_connection<T>(&self, job: impl FnOnce(&Connection) -> T) -> T {
         let mut state = self.state.lock();

@@ -32,6 +32,8 @@ pub(crate) enum IdleCheckpoint {
 pub(crate) enum WhenAlone {
     Nothing,
     EmptyWal,
+    /// Also closes the connections until there is work.
+    Close,
 }
 
 /// When the retention worker begins a round.
@@ -56,7 +58,7 @@ impl FilePolicy {
     };
 
     /// For the only database of a daemon, if the application opens it too.
-    pub(crate) const SHARED: Self = Self { when_alone: WhenAlone::EmptyWal, ..Self::ALWAYS_OPEN };
+    pub(crate) const SHARED: Self = Self { when_alone: WhenAlone::Close, ..Self::ALWAYS_OPEN };
 
     /// For the file of a tenant, which is usually open for milliseconds.
     pub(crate) const OPEN_ON_DEMAND: Self = Self {

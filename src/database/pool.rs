@@ -4,9 +4,10 @@
 //!
 //! - The database file is never created here.
 //! - No job receives a connection with an open transaction.
-//! - The connection of [`PinnedSnapshot`] lives as long as the store, so SQLite never deletes the WAL in between and
+//! - The connection of [`PinnedSnapshot`] is open whenever any other is, so SQLite never deletes the WAL in between and
 //!   the identity of that file can be compared.
 
+mod closing;
 mod idle;
 mod single_wal;
 mod wal_growth;
@@ -24,8 +25,11 @@ use tokio::sync::{Semaphore, SemaphorePermit, SetOnce};
 
 use crate::database::pinned_snapshot::PinnedSnapshot;
 use crate::database::wal_watcher::WalWatcher;
+use crate::database::watch_connection::WatchConnection;
+use closing::Usage;
 use idle::CompleteFile;
 use outboxd_admin::maintenance::lock::SharedLock;
+use outboxd_admin::reports::statistics;
 use outboxd_core::maintenance::upgrade;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
@@ -95,6 +99,8 @@ struct Inner {
     writer: ConnectionPool,
     readers: ConnectionPool,
     monitors: ConnectionPool,
+    watch_connection: WatchConnection,
+    usage: Usage,
     /// The end of [`StoreOptions::single_connection_time`].
     single_connection_until: Instant,
     /// See [`StoreOptions::truncate_timeout`].
@@ -170,6 +176,8 @@ impl Store {
             writer: ConnectionPool::new(&path, Access::Write, settings, 1)?.starting_with(opened.conn),
             readers: ConnectionPool::new(&path, Access::Read, settings, options.readers.max(1))?,
             monitors: ConnectionPool::new(&path, Access::Read, settings, MONITOR_CONNECTIONS)?,
+            watch_connection: WatchConnection::default(),
+            usage: Usage::new(),
             single_connection_until: Instant::now() + options.single_connection_time,
             truncate_timeout: options.truncate_timeout,
             yields_to_replicator: options.yields_to_replicator,
@@ -181,7 +189,7 @@ impl Store {
             loss_error: SetOnce::new(),
             corruption_error: SetOnce::new(),
             database_file: wal::DatabaseSyncer::new(&path),
-            yielder: Yielder::new(&path),
+            yielder: Yielder::with_index(holders.clone()),
             wal_growth: WalGrowth::new(holders.clone()),
             holders,
             database_locks: LockInspector::new(&path),
@@ -226,12 +234,16 @@ impl Store {
 
     /// Closes the pools, and passes the last connection to `finish` on a blocking thread, unless it is closed already.
     async fn close_with(&self, finish: impl FnOnce(&Store, Option<Connection>) + Send + 'static) {
-        let (monitors, readers, writer) =
-            tokio::join!(self.0.monitors.close(), self.0.readers.close(), self.0.writer.close());
+        self.0.usage.end();
+        tokio::join!(self.0.monitors.close(), self.0.readers.close(), self.0.writer.close());
         let store = self.clone();
         let close = move || {
+            store.0.usage.finish_transition();
             store.0.wal_file.lock().take();
-            drop((monitors, readers));
+            drop(store.0.watch_connection.take());
+            drop(store.0.monitors.take_connections());
+            drop(store.0.readers.take_connections());
+            let writer = store.0.writer.take_connections();
             // The write connection has parsed the schema already, which a checkpoint needs.
             let mut last = store.0.pinned_snapshot.take_connection().into_iter().chain(writer).last();
             if let Some(conn) = last.take_if(|_| store.ensure_single_wal().is_err()) {
@@ -262,6 +274,7 @@ impl Store {
         &self,
         job: impl FnOnce(&Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
+        let _in_use = self.use_connections().await?;
         let job = move |conn: &mut Connection| job(conn);
         let result = match self.borrow_writer().await {
             Some(permit) => self.0.writer.run_with(permit, job).await,
@@ -270,19 +283,39 @@ impl Store {
         result.inspect_err(|error| self.record_if_fatal(error))
     }
 
+    /// Like [`read`](Self::read), for a periodic check, which must not keep an idle file open. `job` may run twice.
+    pub(crate) async fn check<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&Connection) -> Result<T> + Clone + Send + 'static,
+    ) -> Result<T> {
+        if Instant::now() < self.0.single_connection_until {
+            return self.read(job).await;
+        }
+        self.read_without_reopening(&self.0.readers, job).await
+    }
+
     /// Waits for the write connection, for as long as the store has [a single one](StoreOptions::single_connection_time).
     async fn borrow_writer(&self) -> Option<SemaphorePermit<'_>> {
         let remaining = self.0.single_connection_until.checked_duration_since(Instant::now())?;
         tokio::time::timeout(remaining, self.0.writer.permits.acquire()).await.ok()?.ok()
     }
 
-    /// Like [`read`](Self::read), but on the connections reserved for metrics, status and the dashboard.
+    /// Like [`check`](Self::check), but on the connections reserved for metrics, status and the dashboard.
     ///
     /// Monitoring therefore never delays the relay or the inbox, and keeps working when one of them is stuck.
     pub(crate) async fn read_for_monitoring<T: Send + 'static>(
         &self,
+        job: impl FnOnce(&Connection) -> Result<T> + Clone + Send + 'static,
+    ) -> Result<T> {
+        self.read_without_reopening(&self.0.monitors, job).await
+    }
+
+    /// Like [`read_for_monitoring`](Self::read_for_monitoring), for a job that can run only once.
+    pub(crate) async fn read_for_operator<T: Send + 'static>(
+        &self,
         job: impl FnOnce(&Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
+        let _in_use = self.use_connections().await?;
         self.0.monitors.run(move |conn| job(conn)).await.inspect_err(|error| self.record_if_fatal(error))
     }
 
@@ -293,6 +326,7 @@ impl Store {
         &self,
         job: impl FnOnce(&mut Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
+        let _in_use = self.use_connections().await?;
         self.0.writer.run(job).await.inspect_err(|error| self.record_if_fatal(error))
     }
 
@@ -333,6 +367,14 @@ impl Store {
 
     fn truncate_timeout(&self) -> Option<Duration> {
         if self.is_yielding_to_replicator() { None } else { self.0.truncate_timeout }
+    }
+
+    pub(super) fn watch_connection(&self) -> &WatchConnection {
+        &self.0.watch_connection
+    }
+
+    pub(super) fn is_disk_nearly_full(&self) -> bool {
+        statistics::sizes(self.path()).disk_free_bytes.is_some_and(|free| free < crate::limits::LOW_DISK_BYTES)
     }
 
     pub(super) fn pinned_snapshot(&self) -> &PinnedSnapshot {
@@ -376,8 +418,9 @@ impl Store {
     /// Checkpoints the WAL and truncates it, unless a reader still needs it.
     pub(crate) async fn truncate_wal(&self) -> Result<TruncateResult> {
         let Some(timeout) = self.truncate_timeout() else { return Ok(TruncateResult::Disabled) };
-        let store = self.clone();
-        tokio::task::spawn_blocking(move || {
+        self.run_blocking("checkpointing the WAL", move |store| {
+            // A file is closed only with an empty WAL.
+            let Some(_in_use) = store.use_if_open() else { return Ok(TruncateResult::Truncated) };
             // Waiting for the write lock blocks the application's own checkpoints, so it ends when the WAL grows fast.
             let writers = store.clone();
             let limit = store.holders().header().bytes() + wal_growth::STEP_BYTES;
@@ -392,7 +435,7 @@ impl Store {
                 let started = Instant::now();
                 let has_readers =
                     || matches!(store.holders().locks(), locks if locks.current != 0 && !locks.is_writing);
-                while has_readers() && grows_slowly(&store) && started.elapsed() < TRUNCATE_YIELD {
+                while has_readers() && grows_slowly(store) && started.elapsed() < TRUNCATE_YIELD {
                     std::thread::sleep(POLL_INTERVAL);
                 }
                 store.writes().begin_truncation()
@@ -402,8 +445,6 @@ impl Store {
                 .with_connection(|conn| wal::truncate(conn, timeout, Box::new(others_write), begin_truncate))
         })
         .await
-        .unwrap_or_else(|e| Err(StoreError::Crashed(format!("while checkpointing the WAL: {e}"))))
-        .inspect_err(|error| self.record_if_fatal(error))
     }
 
     /// Returns the tracker of write activity by this and other processes.
@@ -445,19 +486,24 @@ impl Store {
     ///
     /// # Errors
     /// Returns the recorded fatal error if there is one. Otherwise returns [`StoreError::Replaced`] if further writes
-    /// would go to a file that no other process sees.
+    /// would go to a file that no other process sees, or [`StoreError::Overwritten`].
     pub(crate) fn ensure_not_replaced(&self) -> Result<()> {
         self.ensure_no_fatal_error()?;
+        let Some(_in_use) = self.use_if_open() else { return self.has_changed_while_closed().map(drop) };
+        self.compare_files().inspect_err(|error| self.record_if_fatal(error))
+    }
+
+    fn compare_files(&self) -> Result<()> {
         let inner = &*self.0;
         let current = FileIdentity::from_path(&connection::sidecar(&inner.path, "-wal"));
         let mut known = inner.wal_identity.lock();
         if FileIdentity::from_path(&inner.path) != Some(inner.database_identity)
             || (known.is_some() && *known != current)
-            || self.was_overwritten()
         {
-            let replaced = StoreError::Replaced { path: inner.path.clone() };
-            self.record_if_fatal(&replaced);
-            return Err(replaced);
+            return Err(StoreError::Replaced { path: inner.path.clone() });
+        }
+        if self.was_overwritten() {
+            return Err(StoreError::Overwritten { path: inner.path.clone() });
         }
         *known = current;
         Ok(())
@@ -552,23 +598,34 @@ impl ConnectionPool {
         self.permits.acquire_many(u32::try_from(self.pool.status().max_size).unwrap_or(u32::MAX)).await.ok()
     }
 
-    /// Waits for running jobs, and returns the connections for the caller to close.
-    async fn close(&self) -> Vec<Connection> {
-        let Some(_all) = self.reserve_all().await else { return Vec::new() };
+    /// Waits for running jobs, and refuses all later ones.
+    async fn close(&self) {
+        let _all = self.reserve_all().await;
         self.permits.close();
+    }
+
+    /// Returns the connections for the caller to close. No job may be waiting or running, except one whose caller has
+    /// gone, and for which this blocks.
+    fn take_connections(&self) -> Vec<Connection> {
         self.ready.lock().clear();
         let mut connections = Vec::from_iter(self.first.lock().take());
-        for conn in self.pool.retain(|_, _| false).removed {
-            connections.extend(conn.interact(super::take_connection).await.ok().flatten());
+        for pooled in self.pool.retain(|_, _| false).removed {
+            // A connection whose job has panicked is closed when it is dropped.
+            let Ok(mut conn) = pooled.lock() else { continue };
+            connections.extend(super::take_connection(&mut conn));
         }
         connections
+    }
+
+    async fn acquire(&self) -> Result<SemaphorePermit<'_>> {
+        self.permits.acquire().await.map_err(|error| StoreError::Crashed(error.to_string()))
     }
 
     async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let permit = self.permits.acquire().await.map_err(|error| StoreError::Crashed(error.to_string()))?;
+        let permit = self.acquire().await?;
         self.run_with(permit, job).await
     }
 
@@ -754,7 +811,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn overwritten_file_counts_as_replaced_and_one_with_earlier_damage_as_corrupt() {
+    async fn overwritten_file_is_told_from_one_with_earlier_damage() {
         for is_overwritten in [true, false] {
             let (dir, store) = open_store().await;
             // The table has the last page of the file, which nothing else reads.
@@ -772,7 +829,7 @@ mod tests {
             let read = store.read(|conn| conn.query_row("SELECT count(*) FROM t", [], |_| Ok(())).step("read")).await;
             assert!(read.unwrap_err().is_corruption());
             let error = store.fatal_error().await;
-            assert_eq!(matches!(error, StoreError::Replaced { .. }), is_overwritten, "{error:?}");
+            assert_eq!(matches!(error, StoreError::Overwritten { .. }), is_overwritten, "{error:?}");
             drop(dir);
         }
     }

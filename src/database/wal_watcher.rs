@@ -15,7 +15,6 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::limits;
 use crate::platform::WalNotifier;
-use outboxd_store::sqlite::connection::sidecar;
 use outboxd_store::sqlite::locks::LockInspector;
 
 #[derive(Debug)]
@@ -76,8 +75,8 @@ impl Drop for MuteGuard<'_> {
 
 impl WalWatcher {
     /// Creates a watcher, which polls if `must_poll` is set or notifications are unavailable. A connection to the
-    /// database must be open.
-    pub(super) fn new(database: &Path, must_poll: bool) -> Self {
+    /// database must be open, and `index` inspects its -shm file.
+    pub(super) fn new(database: &Path, index: LockInspector, must_poll: bool) -> Self {
         match if must_poll { Ok(None) } else { WalNotifier::new(database) } {
             Ok(Some(notifier)) => return Self::Notified(notifier),
             Ok(None) => {}
@@ -88,7 +87,6 @@ impl WalWatcher {
                 "cannot watch the database directory with inotify; falling back to polling"
             ),
         }
-        let index = LockInspector::new(&sidecar(database, "-shm"));
         Self::Polling { commits: index.header().commits.into(), index, is_woken: false.into() }
     }
 
@@ -140,6 +138,23 @@ impl WalWatcher {
         }
     }
 
+    /// Like [`wait`](Self::wait), for a database without a connection, whose WAL index may have been deleted. A polling
+    /// watcher only waits for its next poll.
+    pub(super) fn wait_while_closed(&self, timeout: Duration) -> bool {
+        if self.is_polling() {
+            std::thread::sleep(limits::COMMIT_POLL);
+            return false;
+        }
+        self.wait(timeout)
+    }
+
+    /// Watches the file that has the WAL's path now.
+    pub(super) fn follow_wal(&self) {
+        if let Some(notifier) = self.notifier() {
+            notifier.set_muted(false);
+        }
+    }
+
     /// Discards the notifications of earlier writes.
     pub(super) fn drain_events(&self) {
         self.notifier().map(WalNotifier::drain_events);
@@ -158,7 +173,7 @@ mod tests {
         let database = dir.path().join("a.db");
         let conn = rusqlite::Connection::open(&database).unwrap();
         conn.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t (x)").unwrap();
-        let watcher = WalWatcher::new(&database, true);
+        let watcher = WalWatcher::new(&database, LockInspector::new(&dir.path().join("a.db-shm")), true);
         conn.execute_batch("BEGIN; INSERT INTO t VALUES (1)").unwrap();
         assert!(!watcher.wait(TIMEOUT));
         conn.execute_batch("COMMIT").unwrap();
@@ -173,7 +188,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [database, wal] = ["a.db", "a.db-wal"].map(|name| dir.path().join(name));
         std::fs::write(&wal, "1").unwrap();
-        let watcher = WalWatcher::new(&database, false);
+        let watcher = WalWatcher::new(&database, LockInspector::default(), false);
         let write = |path: &Path| std::fs::write(path, "2").unwrap();
         let is_woken_by = |path: &Path| {
             write(path);

@@ -170,6 +170,8 @@ pub struct WriterState {
     inbox_gaps: InboxGaps,
     synchronous: Option<Synchronous>,
     data_version: Option<i64>,
+    /// The [`Store::reopenings`] at the last transaction. The two values above belong to one connection.
+    reopenings: u64,
     /// When the last transaction ended.
     last_transaction_at: Instant,
     /// The moving average of the lock hold time of transactions that fsync under the lock.
@@ -231,6 +233,7 @@ impl WriterState {
             inbox_gaps: InboxGaps::default(),
             synchronous: None,
             data_version: None,
+            reopenings: 0,
             last_transaction_at: Instant::now(),
             sync_hold: Duration::ZERO,
             stall: StallReporter::default(),
@@ -352,8 +355,9 @@ impl WriterState {
         let job_batch = shared.clone();
         let heartbeat = self.heartbeat.clone();
         let store = self.args.store.clone();
+        let reopenings = self.reopenings;
         let job = move |conn: &mut Connection| -> Result<TransactionResult> {
-            if is_new_level {
+            if is_new_level || store.reopenings() != reopenings {
                 // `PRAGMA synchronous` cannot be changed inside a transaction.
                 connection::set_synchronous(conn, level)?;
             }
@@ -363,6 +367,10 @@ impl WriterState {
             Ok(()) => self.args.store.with_writer(job).await,
             Err(error) => Err(error),
         };
+        self.reopenings = self.args.store.reopenings();
+        if self.reopenings != reopenings {
+            self.data_version = None;
+        }
         match result {
             Ok(mut committed) => {
                 self.synchronous = Some(level);

@@ -70,7 +70,7 @@ impl EraseFrontEnd for HttpFrontEnd {
         &mut self,
         job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, IngestError> {
-        Ok(self.services.database.ingest.store()?.read_for_monitoring(job).await?)
+        Ok(self.services.database.ingest.store()?.read_for_operator(job).await?)
     }
 
     async fn truncate_wal(&mut self) -> Result<TruncateResult, IngestError> {

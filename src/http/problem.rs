@@ -135,6 +135,7 @@ impl Problem {
             | StoreError::Unreadable(_)
             | StoreError::NoFile { .. }
             | StoreError::NotADatabase { .. }
+            | StoreError::Overwritten { .. }
             | StoreError::Replaced { .. }
             | StoreError::SyncFailed { .. }
             | StoreError::Unsuitable { .. }

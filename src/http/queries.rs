@@ -309,7 +309,7 @@ pub(super) async fn log() -> Json<Vec<LogLine>> {
 /// Runs a query and notes its CPU time, which unlike its duration does not depend on the load of the machine.
 pub(super) async fn read<T: Send + 'static>(
     app: &AppState,
-    job: impl FnOnce(&rusqlite::Connection) -> Result<T, StoreError> + Send + 'static,
+    job: impl FnOnce(&rusqlite::Connection) -> Result<T, StoreError> + Clone + Send + 'static,
 ) -> JsonResult<T> {
     let timed = move |conn: &_| {
         let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();

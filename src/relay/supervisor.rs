@@ -174,7 +174,7 @@ impl SupervisorState {
                 let now = clock.now();
                 let lock = self.try_lock();
                 self.spawn_input(async move {
-                    let heartbeats = store.read(move |conn| store::read_heartbeats(conn, now, max_lease)).await;
+                    let heartbeats = store.check(move |conn| store::read_heartbeats(conn, now, max_lease)).await;
                     LeaderInput::Polled { lock, heartbeats }
                 });
             }

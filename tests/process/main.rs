@@ -14,6 +14,7 @@ mod support;
 mod capture;
 mod chaos;
 mod classic;
+mod closed_file;
 mod cluster;
 mod command_line;
 mod commands;

@@ -51,7 +51,7 @@ fn init_says_what_is_unsafe_and_warns_of_laravel() {
     let world = World::new();
     let node = world.node("plant-a");
     let init = || run(&node, "db init");
-    assert!(init().contains("a copy of the file lacks the commits") && !init().contains("migrate:fresh"), "{}", init());
+    assert!(init().contains("the daemon writes to the file") && !init().contains("migrate:fresh"), "{}", init());
     let tables = "CREATE TABLE migrations (id, migration, batch)";
     execute(&node, tables);
     assert!(init().contains("before Laravel 12, `migrate:fresh`"), "{}", init());

@@ -309,6 +309,7 @@ impl Inspector<'_> {
             | StoreError::Maintenance { .. }
             | StoreError::SeparateWal { .. }
             | StoreError::LostLocks { .. }
+            | StoreError::Overwritten { .. }
             | StoreError::Replaced { .. } => Inspection::Unavailable(why),
             _ => Inspection::Unusable(why),
         }

@@ -189,6 +189,7 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {
             )
         }
         StoreError::Replaced { .. }
+        | StoreError::Overwritten { .. }
         | StoreError::Constraint(_)
         | StoreError::Sqlite(_)
         | StoreError::Unreadable(_)

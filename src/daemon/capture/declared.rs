@@ -50,7 +50,7 @@ pub(super) async fn apply(context: &DatabaseContext, declarations: &Arc<Declarat
         }
         Ok((Survey::read(conn)?.unwrap_or_default(), differences.changed_survey(conn, &declared)?))
     };
-    if let (before, Some(survey)) = store.read_for_monitoring(read).await? {
+    if let (before, Some(survey)) = store.read(read).await? {
         let skipped =
             survey.iter().flat_map(|survey| &survey.skipped).filter(|skipped| !before.skipped.contains(skipped));
         for SkippedTable { table, reason, .. } in skipped {

@@ -170,7 +170,7 @@ impl Monitor {
             sidecar::save(conn);
             dropped_tables::missing_tables(conn)
         };
-        let Ok(dropped) = self.context.store.read_for_monitoring(read).await else { return };
+        let Ok(dropped) = self.context.store.read(read).await else { return };
         if dropped == self.state.dropped_tables {
             return;
         }

@@ -340,12 +340,18 @@ impl Runner {
     }
 
     fn record_failure(&mut self, name: &TenantName, error: &StoreError) {
-        use StoreError::{Busy, Conflict, Maintenance, NoFile, NoTables, Replaced};
+        use StoreError::{Busy, Conflict, Maintenance, NoFile, NoTables, Overwritten, Replaced};
         let path = self.args.settings.pattern.path(name);
         // In these cases the next inspection finds out what has happened.
         if matches!(
             error,
-            Busy(_) | Conflict(_) | Maintenance { .. } | NoFile { .. } | NoTables { .. } | Replaced { .. }
+            Busy(_)
+                | Conflict(_)
+                | Maintenance { .. }
+                | NoFile { .. }
+                | NoTables { .. }
+                | Overwritten { .. }
+                | Replaced { .. }
         ) {
             return tracing::debug!(tenant = &**name, error = %chain(error), "the file has changed or is in use");
         }

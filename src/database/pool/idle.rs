@@ -49,7 +49,7 @@ impl Store {
         .await
     }
 
-    fn record_complete_file(&self) {
+    pub(super) fn record_complete_file(&self) {
         let header = self.holders().header();
         let file = if header.is_checkpointed() { size_and_time(self.path()) } else { None };
         *self.0.complete_file.lock() = file.map(|file| CompleteFile { commits: header.commits, file });
@@ -69,25 +69,23 @@ impl Store {
         file != Some(complete.file)
     }
 
-    /// Returns [`StoreError::Replaced`] in place of a corruption error if the file was overwritten.
+    /// Returns [`StoreError::Overwritten`] in place of a corruption error if the file was overwritten.
     ///
     /// An open connection combines its cached pages and the old size with the pages of the new file. It can therefore
     /// find corruption in a file that is intact, even after the copy has finished.
     pub(crate) fn root_cause(&self, error: StoreError) -> StoreError {
-        let is_replaced = error.is_corruption() && self.was_overwritten();
-        if is_replaced { StoreError::Replaced { path: self.path().to_owned() } } else { error }
+        let is_overwritten = error.is_corruption() && self.was_overwritten();
+        if is_overwritten { StoreError::Overwritten { path: self.path().to_owned() } } else { error }
     }
 
     async fn run_checkpoint(&self, job: fn(&Store, &Connection) -> Result<()>) -> Result<()> {
-        let store = self.clone();
-        // A WAL that another file has inherited must not be copied into ours, which would mark it as checkpointed.
-        let run = move || {
-            store.pinned_snapshot().with_connection(|conn| store.ensure_not_replaced().and_then(|()| job(&store, conn)))
+        let run = move |store: &Store| {
+            // A file is closed only with an empty WAL.
+            let Some(_in_use) = store.use_if_open() else { return Ok(()) };
+            // A WAL that another file has inherited must not be copied into ours, which would mark it as checkpointed.
+            store.pinned_snapshot().with_connection(|conn| store.ensure_not_replaced().and_then(|()| job(store, conn)))
         };
-        tokio::task::spawn_blocking(run)
-            .await
-            .unwrap_or_else(|e| Err(StoreError::Crashed(format!("while checkpointing the WAL: {e}"))))
-            .inspect_err(|error| self.record_if_fatal(error))
+        self.run_blocking("checkpointing the WAL", run).await
     }
 }
 

@@ -25,7 +25,10 @@ impl Store {
 
     fn may_have_separate_wal(&self) -> bool {
         let is_known = matches!(self.0.loss_error.get(), Some(StoreError::SeparateWal { .. }));
-        let is_suspected = is_known || separate_wal::has_lock_pattern(&self.0.database_locks, self.holders());
+        // A program that stays connected makes the commit watcher reopen the file, which includes the check.
+        let has_lock_pattern =
+            || !self.is_closed() && separate_wal::has_lock_pattern(&self.0.database_locks, self.holders());
+        let is_suspected = is_known || has_lock_pattern();
         is_suspected && FileIdentity::from_path(self.path()) == Some(self.0.database_identity)
     }
 

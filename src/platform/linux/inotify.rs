@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use tokio::net::unix::pipe;
 
 use outboxd_capture::external::reader::FileUse;
 use outboxd_store::sqlite::connection::{parent_dir, sidecar};
@@ -83,23 +82,28 @@ impl WalNotifier {
 
 /// Reports that any process has closed a file.
 #[derive(Debug)]
-pub(crate) struct CloseNotifier(AsyncFd<OwnedFd>);
+pub(crate) struct CloseNotifier(pipe::Receiver);
 
 impl CloseNotifier {
     pub(crate) fn new(file: &Path) -> io::Result<Self> {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         inotify::add_watch(&inotify, file, WatchFlags::CLOSE)?;
-        Ok(Self(AsyncFd::with_interest(inotify, Interest::READABLE)?))
+        // An inotify descriptor is read like a pipe, and this type registers one without `unsafe`.
+        pipe::Receiver::from_owned_fd_unchecked(inotify).map(Self)
     }
 
     /// Waits until the file has been closed since the last call. The locks of that descriptor are gone by then.
     pub(crate) async fn closed(&self) {
         let mut buffer = [0; 1024];
-        let read = |inotify: &OwnedFd| Ok(rustix::io::read(inotify, &mut buffer)?);
-        if self.0.async_io(Interest::READABLE, read).await.is_err() {
-            // The caller's fallback poll remains.
-            std::future::pending().await
+        while self.0.readable().await.is_ok() {
+            match self.0.try_read(&mut buffer) {
+                Ok(_) => return,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(_) => break,
+            }
         }
+        // The caller's fallback poll remains.
+        std::future::pending().await
     }
 }
 

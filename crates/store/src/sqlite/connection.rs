@@ -179,6 +179,25 @@ pub fn reopen(conn: Connection, path: &Path, settings: &ConnectionSettings) -> R
     })
 }
 
+/// Opens a writable connection to a database that [`open`] has accepted before, and restores WAL mode if another program
+/// has ended it since.
+///
+/// # Errors
+/// Returns [`StoreError::Busy`] for whatever ends when another program lets go of the file.
+pub fn open_again(path: &Path, settings: &ConnectionSettings) -> Result<Connection> {
+    orphaned_wal::ensure_safe_to_open(path)?;
+    separate_wal::ensure_absent(path)?;
+    let conn = connect(path, Access::Write, settings).map_err(|error| match error {
+        StoreError::LostLocks { .. } => StoreError::busy("open the database", &error.to_string()),
+        other => other,
+    })?;
+    ensure_not_read_only(&conn, path)?;
+    ensure_wal_mode(&conn, path, |busy| busy)?;
+    // The first read in WAL mode creates the WAL and its index.
+    conn.query_row("PRAGMA schema_version", [], |_| Ok(())).step("read the database")?;
+    Ok(conn)
+}
+
 fn open_with(path: &Path, access: Access, connect: impl FnOnce() -> Result<Connection>) -> Result<OpenedConnection> {
     if access != Access::Read {
         orphaned_wal::ensure_safe_to_write(path)?;
@@ -194,7 +213,7 @@ impl OpenedConnection {
     /// # Errors
     /// Returns [`StoreError::Unsuitable`] if the file is in use, or its file system does not support WAL mode.
     pub fn convert_to_wal(&mut self, path: &Path) -> Result<()> {
-        let is_converted = ensure_wal_mode(&self.conn, path).map_err(|e| e.with_path(path))?;
+        let is_converted = ensure_wal_mode(&self.conn, path, |_| in_use(path)).map_err(|e| e.with_path(path))?;
         if is_converted && !self.is_new {
             let note = format!(
                 "{} was in rollback-journal mode and is now in WAL mode; transactions over ATTACHed databases are now \
@@ -472,8 +491,9 @@ fn needs_conversion(conn: &Connection) -> Result<bool> {
     Ok(!is_only_captured)
 }
 
-/// Converts the database to WAL mode if necessary. Returns whether it was converted.
-fn ensure_wal_mode(conn: &Connection, path: &Path) -> Result<bool> {
+/// Converts the database to WAL mode if necessary. Returns whether it was converted. `when_busy` makes the error for a
+/// file that stays locked.
+fn ensure_wal_mode(conn: &Connection, path: &Path, when_busy: impl Fn(StoreError) -> StoreError) -> Result<bool> {
     const RETRY_INTERVAL: Duration = Duration::from_millis(1);
     if !needs_conversion(conn)? {
         return Ok(false);
@@ -489,7 +509,7 @@ fn ensure_wal_mode(conn: &Connection, path: &Path) -> Result<bool> {
             }
             // The pragma upgrades a read lock, so SQLite does not call the busy handler to wait for another writer.
             Err(StoreError::Busy(_)) if started.elapsed() < BUSY_TIMEOUT.get() => std::thread::sleep(RETRY_INTERVAL),
-            Err(StoreError::Busy(_)) => return Err(in_use(path)),
+            Err(busy @ StoreError::Busy(_)) => return Err(when_busy(busy)),
             Err(other) => return Err(other),
         }
     }

@@ -70,6 +70,9 @@ pub enum StoreError {
     /// The path names a different file, or the WAL was replaced or removed.
     #[error("{} was replaced or removed while it was in use; nothing more is written to the old file", path.display())]
     Replaced { path: PathBuf },
+    /// The file is the same, but a program other than SQLite has written it.
+    #[error("{} was overwritten, as by a copy of a backup", path.display())]
+    Overwritten { path: PathBuf },
     /// Another program uses the database with a WAL of its own. Every connection must be closed until that has ended.
     #[error("the latest commits of {} cannot be read, and a write could corrupt it: {}", path.display(), super::separate_wal::EXPLANATION)]
     SeparateWal { path: PathBuf },
@@ -206,7 +209,7 @@ impl StoreError {
     }
 
     /// Returns the error for a lock that was found taken without asking SQLite.
-    pub(crate) fn busy(step: &'static str, why: &str) -> Self {
+    pub fn busy(step: &'static str, why: &str) -> Self {
         Self::with_code(step, rusqlite::ffi::SQLITE_BUSY, why)
     }
 
@@ -258,7 +261,7 @@ impl StoreError {
     /// Returns whether the file can no longer be trusted. The caller must stop publishing, then reopen it or exit.
     pub fn is_fatal(&self) -> bool {
         let is_gone = matches!(self, Self::Replaced { .. } | Self::NoFile { .. } | Self::SyncFailed { .. });
-        is_gone || matches!(self, Self::SeparateWal { .. }) || self.is_corruption()
+        is_gone || matches!(self, Self::Overwritten { .. } | Self::SeparateWal { .. }) || self.is_corruption()
     }
 
     /// Returns whether the file is corrupt, so that retrying cannot help.

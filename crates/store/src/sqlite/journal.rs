@@ -137,6 +137,11 @@ impl DatabaseHeader {
         let page_size = u16::from_be_bytes([bytes[PAGE_SIZE], bytes[PAGE_SIZE + 1]]);
         Self { page_size, is_wal: bytes[READ_VERSION] == WAL_VERSION, commits: u32::from_be_bytes([a, b, c, d]) }
     }
+
+    /// Returns the size of a page, or zero for an empty file.
+    pub(crate) fn page_bytes(self) -> u64 {
+        if self.page_size == 1 { 1 << 16 } else { u64::from(self.page_size) }
+    }
 }
 
 /// Returns whether a read has found the journal of an interrupted transaction.

@@ -8,6 +8,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use parking_lot::RwLock;
+
 use crate::platform::{self, HeldLock, LockKind};
 use crate::sqlite::descriptors::{KeptFile, keep_open};
 use crate::sqlite::journal::DatabaseHeader;
@@ -46,20 +48,25 @@ fn holder_pid(lock: &HeldLock) -> Option<u32> {
     (lock.pid > 0).then(|| lock.pid.cast_unsigned())
 }
 
-/// Queries the locks that other processes hold on one file.
+/// Queries the locks that other processes hold on one file. Clones inspect the same file.
 #[derive(Clone, Debug, Default)]
-pub struct LockInspector(Option<Arc<KeptFile>>);
+pub struct LockInspector(Arc<RwLock<Option<Arc<KeptFile>>>>);
 
 impl From<Arc<KeptFile>> for LockInspector {
     fn from(file: Arc<KeptFile>) -> Self {
-        Self(Some(file))
+        Self(Arc::new(RwLock::new(Some(file))))
     }
 }
 
 impl LockInspector {
     /// Inspects `file`, which is usually the -shm. That file exists while any connection is open.
     pub fn new(file: &Path) -> Self {
-        Self(keep_open(file))
+        Self(Arc::new(RwLock::new(keep_open(file))))
+    }
+
+    /// Inspects the file that has this path now, and so do all clones.
+    pub fn follow(&self, file: &Path) {
+        *self.0.write() = keep_open(file);
     }
 
     /// Describes the other process that holds the write lock, such as `process 4711 (sqlite3)`.
@@ -151,7 +158,7 @@ impl LockInspector {
 
     pub(crate) fn bytes_at<const N: usize>(&self, offset: u64) -> Option<[u8; N]> {
         let mut bytes = [0; N];
-        self.0.as_ref()?.with(|file| file.read_exact_at(&mut bytes, offset))?.ok()?;
+        self.0.read().as_ref()?.with(|file| file.read_exact_at(&mut bytes, offset))?.ok()?;
         Some(bytes)
     }
 
@@ -174,7 +181,7 @@ impl LockInspector {
     }
 
     fn conflicting_lock(&self, kind: LockKind, start: u64, length: u64) -> Option<HeldLock> {
-        self.0.as_ref()?.with(|file| platform::conflicting_lock(file, kind, start, length))?
+        self.0.read().as_ref()?.with(|file| platform::conflicting_lock(file, kind, start, length))?
     }
 
     fn describe_holder(&self, kind: LockKind, start: u64, length: u64) -> Option<String> {

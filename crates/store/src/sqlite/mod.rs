@@ -7,6 +7,7 @@
 pub mod accounts;
 pub mod affinity;
 pub mod claim;
+pub mod closed_file;
 pub mod connection;
 pub mod definition;
 pub(crate) mod descriptors;

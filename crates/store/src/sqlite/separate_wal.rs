@@ -235,6 +235,11 @@ impl ExpendableCommits {
         *until = follows_expendable.then(|| before.commits.wrapping_add(1));
     }
 
+    /// Forgets the recorded commits, because the WAL index may be a new one.
+    pub fn clear(&self) {
+        self.until.lock().take();
+    }
+
     /// Returns whether a commit has been recorded and was not preceded by another program's.
     pub(super) fn exist(&self) -> bool {
         self.until.lock().is_some()

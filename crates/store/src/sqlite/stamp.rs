@@ -56,8 +56,13 @@ impl Timestamp {
 
     /// Returns whether a write at or after `time` gets another timestamp. One in the future is as good as an old one.
     fn differs_from_writes_at(self, time: SystemTime) -> bool {
+        self.distance_from(time) > self.granularity().as_nanos()
+    }
+
+    /// Returns the nanoseconds between the two times, whichever is earlier.
+    fn distance_from(self, time: SystemTime) -> u128 {
         let time = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-        time.abs_diff(u128::try_from(self.0).unwrap_or(0)) > self.granularity().as_nanos()
+        time.abs_diff(u128::try_from(self.0).unwrap_or(0))
     }
 
     fn granularity(self) -> Duration {
@@ -117,8 +122,18 @@ impl FileStamp {
     /// WAL after its last checkpoint, and the directory is then at least as new as the database.
     pub fn was_changed_without_wal(&self, path: &Path) -> bool {
         let Ok(path) = path.canonicalize() else { return false };
-        let is_older = |directory: Metadata| Contents::new(&directory).modified.0 < self.changed.0;
+        let is_older = |directory: Metadata| self.is_newer_than(&directory);
         !sidecar(&path, "-wal").exists() && parent_dir(&path).metadata().is_ok_and(is_older)
+    }
+
+    /// Returns whether the database was changed after the last write to the `other` file or directory.
+    pub(super) fn is_newer_than(&self, other: &Metadata) -> bool {
+        Contents::new(other).modified.0 < self.changed.0
+    }
+
+    /// Returns whether the database was changed within `age` of `now`.
+    pub(super) fn is_younger_than(&self, age: Duration, now: SystemTime) -> bool {
+        self.changed.distance_from(now) < age.as_nanos()
     }
 
     /// Returns whether every later write changes the stamp. `read_at` is the time just before the stamp was read.

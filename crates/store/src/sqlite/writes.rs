@@ -164,6 +164,14 @@ impl WriteTracker {
         if self.is_external_commit(commits) { Some(commits) } else { self.state.lock().commits_after_external }
     }
 
+    /// Forgets the values of the counter, because the WAL index may be a new one. `own_commits` is the counter now, if no
+    /// other process has committed meanwhile.
+    pub fn restart_counter(&self, own_commits: Option<u32>) {
+        let mut state = self.state.lock();
+        state.commits_after_own = own_commits;
+        state.commits_after_external = None;
+    }
+
     /// Returns whether one of our writes is in progress.
     pub fn is_writing(&self) -> bool {
         self.state.lock().active > 0

@@ -212,7 +212,7 @@ impl Files {
 
     /// Returns zero for an empty database file.
     pub(super) fn page_size(&self) -> u64 {
-        if self.header.page_size == 1 { 1 << 16 } else { u64::from(self.header.page_size) }
+        self.header.page_bytes()
     }
 
     /// Returns the size of a file. The size of the database excludes an incomplete last page, as left by a file copy

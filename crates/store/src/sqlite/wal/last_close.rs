@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | At once, if another process has committed | [`Step::Checkpoint`] | A copy of the file has every commit. |
 //! | After [`EMPTY_AFTER`] without activity | [`Step::EmptyWal`] | No frame can be applied to another file. |
+//! | After [`CLOSE_AFTER`] without activity | [`Step::Close`] | A backup can be copied over the file. |
 //!
 //! A checkpoint blocks nobody. Emptying the WAL takes the write lock and slows the next commits down, so it waits until
 //! neither a backlog nor an application that connects for each request is in the middle of its work.
@@ -18,6 +19,8 @@ use super::index::WalIndexHeader;
 
 /// Longer than the gaps between the commits of a backlog.
 const EMPTY_AFTER: Duration = Duration::from_millis(20);
+/// Longer than a publisher keeps an unused lease, whose release would open the file again.
+pub const CLOSE_AFTER: Duration = Duration::from_millis(200);
 
 /// The state of a database at one moment.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,6 +40,7 @@ pub struct Sample {
 pub enum Step {
     Checkpoint,
     EmptyWal,
+    Close,
 }
 
 /// What the earlier samples have shown.
@@ -67,7 +71,11 @@ impl LastClose {
             return Some(Step::Checkpoint);
         }
         let quiet = now - self.active_at;
-        (sample.has_wal && quiet >= EMPTY_AFTER).then_some(Step::EmptyWal)
+        if sample.has_wal {
+            (quiet >= EMPTY_AFTER).then_some(Step::EmptyWal)
+        } else {
+            (quiet >= CLOSE_AFTER).then_some(Step::Close)
+        }
     }
 }
 
@@ -99,6 +107,15 @@ mod tests {
         let open = Sample { is_shared: true, ..closed };
         let steps = run([open, open, open, open, closed, closed]);
         assert_eq!(steps, [None, None, None, None, Some(Step::Checkpoint), Some(Step::EmptyWal)]);
+    }
+
+    #[test]
+    fn file_is_closed_only_after_the_requests_of_an_application_have_paused() {
+        let idle = Sample::default();
+        let request = Sample { is_active: true, ..idle };
+        let steps = run::<36>(std::array::from_fn(|at| if at == 15 { request } else { idle }));
+        assert_eq!(steps.iter().position(Option::is_some), Some(35));
+        assert_eq!(steps[35], Some(Step::Close));
     }
 
     #[test]

@@ -32,8 +32,13 @@ pub struct Yielder {
 impl Yielder {
     /// A connection to `database`, which must be a canonical path, has to stay open for as long as the result is used.
     pub fn new(database: &Path) -> Self {
+        Self::with_index(LockInspector::new(&sidecar(database, "-shm")))
+    }
+
+    /// `holders` inspects the -shm file of the database.
+    pub fn with_index(holders: LockInspector) -> Self {
         Self {
-            holders: LockInspector::new(&sidecar(database, "-shm")),
+            holders,
             policy: Mutex::new(YieldPolicy::new(Instant::now())),
             parsed_schema: AtomicI64::new(UNKNOWN_SCHEMA),
         }
