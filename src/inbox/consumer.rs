@@ -258,7 +258,7 @@ impl ConsumerState {
         let store = self.args.context.store.clone();
         let inbox = Arc::clone(&self.args.inbox);
         tokio::spawn(async move {
-            let result = store.read(move |conn| session::read_recorded(conn, &inbox)).await;
+            let result = store.check(move |conn| session::read_recorded(conn, &inbox)).await;
             // The session may have ended.
             let _ = reply.send(result.map_err(SinkError::Store));
         });

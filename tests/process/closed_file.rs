@@ -56,7 +56,12 @@ fn larger_backup_can_be_copied_over_the_file_of_a_stopped_application() {
 
         emit(&node, "next");
         await_stored(&client, 3.., s(20));
-        assert_eq!(query_i64(&node, "SELECT version FROM outbox_events WHERE event_id = 'next'"), 3, "{}", node.log());
+        assert_eq!(
+            query_i64(&node, "SELECT aggregate_version FROM outbox_events WHERE event_id = 'next'"),
+            3,
+            "{}",
+            node.log()
+        );
     }
 }
 
@@ -105,16 +110,17 @@ fn monitoring_and_periodic_checks_leave_the_file_closed() {
     let receiver = Receiver::start().expect("receiver starts");
     let mut node = world.node("plant-a");
     node.set("log.level", "debug").set("http.listen", "127.0.0.1:0").add_webhook("hook", &receiver.url());
+    node.add_handler("*", "store", "");
     let systemd = FakeSystemd::watch(&mut node);
     node.start().expect("daemon starts");
     emit(&node, "first");
     receiver.wait_for_accepted(1, s(20)).expect("a request");
     let address = node.http_address().expect("an HTTP address");
-    // The event's ack is confirmed a little later, which is a write.
-    await_eq("three seconds without a reopening", 0, s(60), || {
+    // The event's ack is confirmed a little later, which is a write. An idle inbox looks for a replay every 5 s.
+    await_eq("seven seconds without a reopening", 0, s(60), || {
         let before = node.log().matches(REOPENED).count();
         await_closed(&node);
-        for _ in 0..3 {
+        for _ in 0..7 {
             assert_eq!(node.status().expect("a status")["state"], "running");
             assert_eq!([http_get(&address, "/readyz").0, http_get(&address, "/metrics").0], [200, 200]);
             systemd.await_pings(1);

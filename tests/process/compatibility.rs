@@ -69,7 +69,7 @@ fn utf16_database_is_reported_and_exchanges_utf8_messages() {
 }
 
 #[test]
-fn journal_mode_and_locking_mode_can_be_changed_only_without_the_daemon() {
+fn journal_mode_and_locking_mode_cannot_be_changed_while_the_daemon_has_the_file_open() {
     const STATEMENTS: [&str; 2] =
         ["PRAGMA locking_mode = EXCLUSIVE; CREATE TABLE t (a)", "PRAGMA journal_mode = DELETE"];
     let world = World::new();
@@ -79,7 +79,8 @@ fn journal_mode_and_locking_mode_can_be_changed_only_without_the_daemon() {
         conn.busy_timeout(Duration::from_millis(50)).expect("set busy timeout");
         conn
     };
-    node.start().expect("start daemon");
+    // With this setting, the daemon does not close the idle file.
+    node.set("database.checkpoint", "off").start().expect("start daemon");
     for sql in STATEMENTS {
         assert_eq!(error(&connect(&node), sql), "database is locked", "{sql}");
     }

@@ -9,9 +9,12 @@ mod shop;
 mod streams;
 
 use std::path::Path;
+use std::process::Command;
 
 use outboxd_lab::node::Node;
+use outboxd_lab::process::Process;
 use outboxd_lab::receiver::{Receiver, Response};
+use outboxd_store::sqlite::locks::is_open_elsewhere;
 use serde_json::{Value, json};
 
 use super::support::webhooks::await_webhook;
@@ -76,6 +79,18 @@ fn files_with_mark(dir: &Path) -> Vec<String> {
     found
 }
 
+/// Starts an application that stays connected, so that the daemon does not empty the WAL. A connection of this process
+/// would lose its locks in [`files_with_mark`].
+fn connect_application(database: &Path) -> Process {
+    const SCRIPT: &str = "import signal, sqlite3, sys
+connection = sqlite3.connect(sys.argv[1])
+connection.execute('PRAGMA schema_version').fetchall()
+signal.pause()";
+    let application = Process::spawn(Command::new("python3").args(["-c", SCRIPT]).arg(database), "the application");
+    await_eq("the application to connect", true, s(30), || is_open_elsewhere(database));
+    application.expect("started")
+}
+
 fn vacuum(database: &Path) {
     execute(database, "VACUUM");
     await_i64(database, "PRAGMA wal_checkpoint(TRUNCATE)", 0..=0, s(30));
@@ -92,6 +107,7 @@ fn no_byte_of_the_data_is_left_in_the_database_its_wal_or_the_servers_store() {
     emit_in(&node.database(), "p1");
     let id = query_string(&node, "SELECT event_id FROM outbox_events");
     try_run(&node, &format!("events discard {id} --reason test")).ok().expect("discarded");
+    let _application = connect_application(&node.database());
     publish(&mut node, &["p1", "p10", "p1"]);
     let report = eventually("every destination to be done", s(30), || match erase(&node, "--dry-run") {
         (0, report) if report["removed"]["inbox"] == 2 => Ok(report),

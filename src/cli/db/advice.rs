@@ -49,8 +49,8 @@ impl ApplicationAdvice {
         }
         out.lines(&self.settings);
         out.line(format!(
-            "the daemon writes to the file while it has work, even if the application has stopped; use `{}` to copy \
-             the file, and `{}` to replace it",
+            "the daemon writes to the file while it has work, even if the application has stopped, and replacing the \
+             file can then corrupt it; use `{}` to copy the file, and `{}` to replace it",
             suggest!(DbBackup, "FILE"),
             suggest!(Maintenance, "--", "COMMAND")
         ));

@@ -37,13 +37,13 @@ impl JobRunner {
             ),
             // Other tasks report a database that cannot be read.
             Job::ReadAck(ack) => {
-                JobResult::IsRecorded(store.read(move |conn| ack.is_recorded(conn)).await.unwrap_or(true))
+                JobResult::IsRecorded(store.check(move |conn| ack.is_recorded(conn)).await.unwrap_or(true))
             }
             Job::Read(job) => {
                 JobResult::Check(store.read(move |conn| job.run(conn)).await.unwrap_or_else(CheckInput::DatabaseFailed))
             }
             Job::ReadStreamUse(stream) => {
-                JobResult::StreamUse(store.read(move |conn| stream_use::read(conn, &stream)).await)
+                JobResult::StreamUse(store.check(move |conn| stream_use::read(conn, &stream)).await)
             }
             Job::Write(job) => JobResult::Check(self.write(job).await),
             Job::ReadHead => JobResult::Check(self.read_head().await),

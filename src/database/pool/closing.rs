@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 use super::{ConnectionPool, Store};
 use crate::platform::thread_cpu_time;
-use outboxd_store::sqlite::closed_file::{ClosedFile, Contents};
+use outboxd_store::sqlite::closed_file::{ClosedFile, FileState};
 use outboxd_store::sqlite::connection::{self, ConnectionSettings, FileIdentity};
 use outboxd_store::sqlite::error::{Result, StoreError};
 use outboxd_store::sqlite::wal::last_close::CLOSE_AFTER;
@@ -166,7 +166,7 @@ impl Store {
 
     /// Returns `None` if the file has changed, whatever `job` has made of its pages.
     fn read_closed<T>(&self, closed: &Closed, job: impl FnOnce(&Connection) -> Result<T>) -> Result<Option<T>> {
-        if closed.file.check()? == Contents::Changed {
+        if closed.file.check()? == FileState::Changed {
             return Ok(None);
         }
         let idle = closed.immutable.lock().pop();
@@ -174,7 +174,7 @@ impl Store {
         // The attempt to reopen the file reports why it cannot be read.
         let Ok(conn) = opened else { return Ok(None) };
         let result = job(&conn);
-        if closed.file.check()? == Contents::Changed {
+        if closed.file.check()? == FileState::Changed {
             return Ok(None);
         }
         closed.immutable.lock().push(conn);
@@ -226,8 +226,8 @@ impl Store {
     /// Returns [`StoreError::Replaced`] or [`StoreError::Overwritten`], which are fatal.
     pub(in crate::database) fn has_changed_while_closed(&self) -> Result<bool> {
         let Some(closed) = self.0.usage.closed() else { return Ok(false) };
-        let contents = closed.file.check().inspect_err(|error| self.record_if_fatal(error))?;
-        Ok(contents == Contents::Changed)
+        let file_state = closed.file.check().inspect_err(|error| self.record_if_fatal(error))?;
+        Ok(file_state == FileState::Changed)
     }
 
     /// Opens the connections unless they are open. Blocks for about `timeout` at most if the file is locked.
@@ -249,7 +249,7 @@ impl Store {
     fn open_connections(&self, file: &ClosedFile, settings: &ConnectionSettings) -> Result<()> {
         let inner = &*self.0;
         let path = self.path();
-        let contents = file.check()?;
+        let file_state = file.check()?;
         let started = thread_cpu_time();
         let writer = connection::open_again(path, settings)?;
         let open_time = thread_cpu_time() - started;
@@ -257,7 +257,7 @@ impl Store {
             return Err(StoreError::Replaced { path: path.into() });
         }
         let checkpointer = connection::open_for_checkpoints(path, settings)?;
-        if contents == Contents::Changed {
+        if file_state == FileState::Changed {
             // With `synchronous = OFF`, the application's close has moved its commits out of the WAL without a sync.
             self.sync_database_file();
         }
@@ -266,7 +266,7 @@ impl Store {
         inner.holders.follow(&connection::sidecar(path, "-shm"));
         *inner.wal_identity.lock() = FileIdentity::from_path(&connection::sidecar(path, "-wal"));
         inner.expendable_commits.clear();
-        let is_ours = contents == Contents::Unchanged;
+        let is_ours = file_state == FileState::Unchanged;
         inner.writes.restart_counter(is_ours.then(|| inner.holders.header().commits));
         self.record_complete_file();
 
@@ -286,7 +286,7 @@ impl Store {
         }
         self.wake_commit_watcher();
         inner.usage.reopened.notify_one();
-        tracing::debug!(has_changed = contents == Contents::Changed, "opened the idle database again");
+        tracing::debug!(has_changed = file_state == FileState::Changed, "opened the idle database again");
         Ok(())
     }
 

@@ -56,7 +56,7 @@ impl ConsumerState {
     fn running_replay(&self) -> impl Future<Output = Result<Option<Replay>>> + use<> {
         let store = self.args.context.store.clone();
         let inbox = Arc::clone(&self.args.inbox);
-        async move { store.read(move |conn| replay::read_running(conn, &inbox.settings)).await }
+        async move { store.check(move |conn| replay::read_running(conn, &inbox.settings)).await }
     }
 }
 

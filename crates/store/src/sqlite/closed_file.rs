@@ -30,7 +30,7 @@ pub struct ClosedFile {
 
 /// Whether a closed database is still as it was.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Contents {
+pub enum FileState {
     /// The file alone has every commit, and they are the same.
     Unchanged,
     /// There may be new commits.
@@ -51,10 +51,10 @@ impl ClosedFile {
     ///
     /// # Errors
     /// Returns [`StoreError::Replaced`] or [`StoreError::Overwritten`].
-    pub fn check(&self) -> Result<Contents> {
+    pub fn check(&self) -> Result<FileState> {
         let stamp = FileStamp::read(&self.path);
         if stamp == Some(self.stamp) {
-            return Ok(Contents::Unchanged);
+            return Ok(FileState::Unchanged);
         }
         if FileIdentity::from_path(&self.path) != Some(self.identity) {
             return Err(StoreError::Replaced { path: self.path.clone() });
@@ -63,7 +63,7 @@ impl ClosedFile {
         if is_written && was_written_without_sqlite(&self.path) {
             return Err(StoreError::Overwritten { path: self.path.clone() });
         }
-        Ok(Contents::Changed)
+        Ok(FileState::Changed)
     }
 }
 
@@ -132,10 +132,10 @@ mod tests {
     fn requests_of_an_application_are_no_restore() {
         let (_dir, file, _) = closed();
         request(&file, "SELECT * FROM t");
-        assert_eq!(file.check().unwrap(), Contents::Unchanged);
+        assert_eq!(file.check().unwrap(), FileState::Unchanged);
         for sql in ["INSERT INTO t VALUES (2)", "VACUUM", "PRAGMA journal_mode = DELETE", "DELETE FROM t"] {
             request(&file, sql);
-            assert_eq!(file.check().unwrap(), Contents::Changed, "{sql}");
+            assert_eq!(file.check().unwrap(), FileState::Changed, "{sql}");
         }
     }
 
