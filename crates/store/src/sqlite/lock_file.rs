@@ -27,13 +27,15 @@ pub struct LeaderLock {
 const CLEAN_SHUTDOWN: &[u8] = b"ended\n";
 
 /// The offset of the source in the lock file, after [`CLEAN_SHUTDOWN`]. It is stored there to survive a migration that
-/// drops our tables.
+/// drops our tables. It ends at the first newline, so the rest of a longer, earlier source is ignored.
 const SOURCE_OFFSET: u64 = 8;
 
-/// Returns the source under which the last leader published, if known.
+/// Returns the source under which the last leader published, if known. It survives a takeover, a crash and a restore.
 pub fn last_source(database: &Path) -> Option<String> {
     let contents = std::fs::read(lock_path(database)).ok()?;
-    let source = std::str::from_utf8(contents.get(SOURCE_OFFSET as usize..)?).ok()?.strip_suffix('\n')?;
+    let rest = contents.get(SOURCE_OFFSET as usize..)?;
+    let end = rest.iter().position(|&byte| byte == b'\n')?;
+    let source = std::str::from_utf8(&rest[..end]).ok()?;
     (!source.is_empty() && !source.contains(char::is_control)).then(|| source.to_owned())
 }
 
@@ -43,7 +45,8 @@ pub fn lock_path(database: &Path) -> PathBuf {
 }
 
 impl LeaderLock {
-    /// Acquires the lock, or returns `None` if another process holds it.
+    /// Acquires the lock, or returns `None` if another process holds it. Clears the clean-shutdown marker and keeps the
+    /// rest of the file.
     ///
     /// # Errors
     /// Returns [`StoreError::Unsuitable`] if the lock file cannot be created or locked for any other reason.
@@ -57,8 +60,11 @@ impl LeaderLock {
             Ok(()) => {
                 let mut marker = [0; CLEAN_SHUTDOWN.len()];
                 let previous_crashed = file.read_exact_at(&mut marker, 0).is_err() || marker != CLEAN_SHUTDOWN;
-                // Truncating works even on a full disk.
-                file.set_len(0).map_err(|e| unsuitable("the lock file cannot be written", &e))?;
+                if !previous_crashed {
+                    // Overwriting needs free space only on a copy-on-write file system. If it fails there, one crash
+                    // goes uncounted, which is no reason not to lead.
+                    let _ = file.write_all_at(&[0; CLEAN_SHUTDOWN.len()], 0);
+                }
                 Ok(Some(Self { file, previous_crashed }))
             }
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
@@ -183,6 +189,19 @@ mod tests {
             LeaderLock::try_acquire(&db).unwrap().unwrap().previous_crashed,
             "the marker applies only to the leader that wrote it"
         );
+    }
+
+    #[test]
+    fn source_survives_a_takeover_until_another_is_recorded() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = dir.path().join("a.db");
+        let acquire = || LeaderLock::try_acquire(&db).unwrap().unwrap();
+        acquire().record_source("a-long-source");
+        acquire().mark_clean_shutdown();
+        let lock = acquire();
+        assert_eq!(last_source(&db).as_deref(), Some("a-long-source"));
+        lock.record_source("short");
+        assert_eq!(last_source(&db).as_deref(), Some("short"));
     }
 
     #[test]
