@@ -77,7 +77,7 @@ pub(super) enum Command {
     Asset(AssetCommand),
     /// Pause publishing; the pause survives restarts
     Pause(crate::cli::pause::PauseArgs),
-    /// Resume publishing
+    /// Resume publishing after a pause, or after the database was taken for a copy
     Resume(crate::cli::pause::ResumeArgs),
     /// Reload the daemon's configuration, like SIGHUP, and print the result
     Reload {

@@ -166,9 +166,10 @@ struct ResumeReport<'a> {
 
 impl Report for ResumeReport<'_> {
     fn text(&self, out: &mut Output) {
-        let Resumed { was_paused, paused_webhooks, relay_paused } = &self.resumed;
+        let Resumed { was_paused, was_taken_for_copy, paused_webhooks, relay_paused } = &self.resumed;
         match self.webhook {
             _ if *was_paused => out.line("resumed"),
+            _ if *was_taken_for_copy => out.line("resumed; this database now counts as the original of its source"),
             Some(name) => out.line(format!(
                 "webhook {name} was not paused; if its endpoint had asked for a delay, that delay is cancelled"
             )),

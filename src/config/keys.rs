@@ -336,7 +336,7 @@ keys! {
         source: String,
             Text { description: "an identifier of at most 256 bytes", normalize: normalize::trim, check: validate::source },
             "\"\"", Restart,
-            "Identifies this database in ce-source and Nats-Msg-Id. If empty, the ID that `db init` stored in the \
+            "Identifies this database in ce-source and Nats-Msg-Id. If empty, the ID that outboxd created for the \
              database is used, so databases that share a configuration file still have distinct sources.";
         + database: Database;
         + tenants: Tenants;

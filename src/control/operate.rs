@@ -26,6 +26,7 @@ use outboxd_inbox::commands::replay::preview::Refusal;
 use outboxd_inbox::handlers::inboxes::Inboxes;
 use outboxd_inbox::store::replay::ReplayStatus;
 use outboxd_relay::webhook::{operations as webhook_operations, store};
+use outboxd_store::outbox::new_file;
 use outboxd_store::outbox::operations::OperationResult;
 use outboxd_store::outbox::pause;
 use outboxd_store::outbox::replay::{self, ReplaySettings};
@@ -98,8 +99,10 @@ pub(crate) fn execute(
         Request::Pause { for_ms } => paused(pause::begin(tx, actor, now, for_ms.map(millis))?.until),
         Request::Resume => {
             let was_paused = pause::resume(tx, actor)?;
+            // A copy inherits the pause of its original, and ending that pause says nothing about which file is which.
+            let was_taken_for_copy = !was_paused && new_file::confirm(tx, actor)?;
             let paused_webhooks = webhook_operations::paused(tx, now)?;
-            Outcome::Resumed(Resumed { was_paused, paused_webhooks, relay_paused: None })
+            Outcome::Resumed(Resumed { was_paused, was_taken_for_copy, paused_webhooks, relay_paused: None })
         }
         Request::Webhook { name, action } => webhooks::execute(tx, name, action, actor, now)?,
         // Without a stream, these commands act on every webhook concerned.

@@ -34,7 +34,7 @@ pub(crate) use detection::{LATE_SECONDS, STARTUP_SECONDS};
 pub(super) use detection::{Problem, find};
 pub(crate) use diagnosis::{Diagnosis, merge};
 pub(super) use facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
-pub(crate) use outbox::backlog;
+pub(crate) use outbox::{backlog, source_taken_fix};
 use outboxd_admin::reports::statistics::DatabaseStats;
 
 /// The severity of a problem, with the same names as in `doctor`.

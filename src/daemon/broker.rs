@@ -6,17 +6,16 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, KeyChange, ReloadPlan};
 use crate::daemon::gate::{GatedBroker, TenantLink};
 use crate::daemon::settings::broker_settings;
-use crate::daemon::{StartError, duplicate_source, fail};
+use crate::daemon::{StartError, fail};
 use crate::database::DatabaseContext;
 use crate::exit::Exit;
 use crate::nats::{JetStream, PauseProbe};
 use crate::ports::{Broker, Clock, ConnectionState, StreamEraser};
-use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus};
+use crate::telemetry::shared_status::SharedProcessStatus;
 
 /// The configuration tables whose keys affect the relay's NATS connection.
 const CONNECTION_TABLES: [&str; 3] = ["nats.", "stream.", "relay."];
@@ -65,15 +64,14 @@ impl BrokerLink {
         context: &DatabaseContext,
         config: &Config,
         source: &str,
+        may_publish: watch::Receiver<bool>,
     ) -> Option<(GatedBroker, BoxFuture<'static, ()>)> {
-        Some(GatedBroker::new(self.broker.clone()?, context, config, source, self.tenant.clone()).await)
+        Some(GatedBroker::new(self.broker.clone()?, context, config, source, self.tenant.clone(), may_publish).await)
     }
 
-    /// Watches for another relay with the same source until `stop` is cancelled.
-    pub(super) fn watch_for_duplicate(&self, source: &str, status: &SharedDatabaseStatus, stop: &CancellationToken) {
-        if let Some(broker) = &self.broker {
-            duplicate_source::spawn(broker.clone(), source.to_owned(), status.clone(), stop.clone());
-        }
+    /// Returns the connection on which the relay announces its source.
+    pub(super) fn for_announcements(&self) -> Option<Arc<JetStream>> {
+        self.broker.clone()
     }
 
     /// Replaces the connection if `plan` requires it. After an error, the previous connection remains in use.

@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use crate::config::{Config, Watch};
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::capture::{CaptureTasks, declared, exclusions};
+use crate::daemon::duplicate_source::{self, TwinWatch};
 use crate::daemon::gate::GatedBroker;
 use crate::daemon::inboxes::{self, RunningInboxes};
 use crate::daemon::pause::follow_pause;
@@ -48,7 +49,9 @@ pub(super) struct Database {
     pub(super) actors: ActorTree,
     pub(super) inboxes: RunningInboxes,
     /// Notified when the pause stored in the database may have changed.
-    pub(super) pause_changed: Arc<Notify>,
+    pause_changed: Arc<Notify>,
+    /// Notified when the record of a new file may have changed.
+    twin_changed: Arc<Notify>,
     pub(super) captures: CaptureTasks,
     context: DatabaseContext,
     relay: ActorSlot<RelayMsg>,
@@ -70,17 +73,28 @@ impl Database {
         reload: ReloadFn,
         commits: Option<CommitSource>,
     ) -> Result<Self, StartError> {
+        // The scheduler keeps the sources of tenants distinct.
+        let is_single_file = config.tenant.is_none();
+        if is_single_file {
+            duplicate_source::replace_generated_source(&config, &context.store).await?;
+        }
         let source = resolve_source(&config, &context.store).await?;
         let paused = context.store.read(pause::read).await.map_err(store_failure)?;
         let inboxes = load_inboxes(&config, &source, &handlers, &context.store).await?;
         exclusions::finish_before_publishing(&context, config.capture.declarations()).await;
 
+        let twin_watch = if is_single_file { Some(TwinWatch::new(&context, &config, &source).await?) } else { None };
+        let is_held = twin_watch.as_ref().is_some_and(TwinWatch::is_held_at_start);
+        let may_publish = twin_watch.as_ref().map_or_else(|| watch::channel(true).1, TwinWatch::may_publish);
+        let twin_changed = Arc::new(Notify::new());
+
         let has_relay = config.relay.enabled;
         // Without a relay there is no leader election, so the consumers need not wait for one.
-        let election = watch::Sender::new(if has_relay { LeaderStatus::TakingOver } else { LeaderStatus::Leader });
-        let (inboxes, consumers) = RunningInboxes::new(&config, &source, inboxes, &context, &election);
+        let election =
+            watch::Sender::new(if has_relay || is_held { LeaderStatus::TakingOver } else { LeaderStatus::Leader });
+        let (inboxes, consumers) = RunningInboxes::new(&config, &source, inboxes, &context, &election, &twin_changed);
         let leadership = election.subscribe();
-        let (gate, gate_task) = broker.gated(&context, &config, &source).await.unzip();
+        let (gate, gate_task) = broker.gated(&context, &config, &source, may_publish).await.unzip();
         if let (Some(gate), Some(_)) = (&gate, paused) {
             gate.set_paused(true);
         }
@@ -92,8 +106,9 @@ impl Database {
             settings: Arc::new(relay_settings(&config, &source)),
             partitioning: publisher_counts(&config),
             paused: paused.is_some(),
+            is_held,
             reload,
-            leadership: election,
+            leadership: election.clone(),
         });
         let relay = ActorSlot::default();
         let actors = start_actors(&context, &config, relay_args, relay.clone(), consumers).await?;
@@ -104,6 +119,7 @@ impl Database {
             actors,
             inboxes,
             pause_changed: Arc::new(Notify::new()),
+            twin_changed,
             captures: CaptureTasks::new(context.clone(), &config),
             context,
             relay,
@@ -116,6 +132,9 @@ impl Database {
         }
         if let Some(task) = gate_task {
             database.tasks.spawn(task);
+        }
+        if let Some(twin_watch) = twin_watch {
+            database.watch_for_twin(twin_watch, &broker, (!has_relay).then_some(election));
         }
 
         // A tenant's file can be closed at any time, so inspections start its monitors, and resyncs are left to the
@@ -137,6 +156,24 @@ impl Database {
             database.captures.start(&config, leadership, connection).await.map_err(store_failure)?;
         }
         Ok(database)
+    }
+
+    /// Starts the task that holds a copy. Without a relay, that task also takes the place of the `election`.
+    fn watch_for_twin(&mut self, watch: TwinWatch, broker: &BrokerLink, election: Option<watch::Sender<LeaderStatus>>) {
+        let reconfigure = self.actors.reconfigure_fn();
+        let set_held = move |is_held| match &election {
+            Some(election) => {
+                election.send_replace(if is_held { LeaderStatus::Standby } else { LeaderStatus::Leader });
+            }
+            None => reconfigure(SettingsUpdate::Held(is_held)),
+        };
+        self.tasks.spawn(watch.run(broker.for_announcements(), self.twin_changed.clone(), set_held));
+    }
+
+    /// Call after `pause` or `resume`. The latter also releases a file that a twin has stopped.
+    pub(super) fn on_pause_changed(&self) {
+        self.pause_changed.notify_one();
+        self.twin_changed.notify_one();
     }
 
     /// Starts the task that passes each change of the stored pause on to the gate and the actors.

@@ -87,6 +87,7 @@ impl GatedBroker {
         config: &Config,
         source: &str,
         link: TenantLink,
+        may_publish: watch::Receiver<bool>,
     ) -> (Self, BoxFuture<'static, ()>) {
         link.memory.show(&context.shared_status);
         let marker = link.marker.clone();
@@ -96,7 +97,7 @@ impl GatedBroker {
         let settings = GateSettings { is_candidate: config.relay.enabled, is_trusted, is_tenant };
         let gate = Gate::new(settings, findings::clocks(&*context.clock));
         let (orders, received) = mpsc::unbounded_channel();
-        let jobs = JobRunner::new(broker.clone(), context.clone(), RestoreCheck::new(config, source));
+        let jobs = JobRunner::new(broker.clone(), context.clone(), RestoreCheck::new(config, source), may_publish);
         let this = Self(Arc::new(Shared {
             broker,
             link,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::config::Config;
 use crate::daemon::supervisor::{ActorTree, SettingsUpdate};
@@ -33,6 +33,7 @@ impl RunningInboxes {
         inboxes: Inboxes,
         context: &DatabaseContext,
         leadership: &watch::Sender<LeaderStatus>,
+        twin_suspected: &Arc<Notify>,
     ) -> (Self, Vec<(ConsumerArgs, ActorSlot<ConsumerMsg>)>) {
         let mut sources = Vec::new();
         let mut consumers = Vec::new();
@@ -45,7 +46,9 @@ impl RunningInboxes {
                 let context = context.clone();
                 let source = message_source.clone();
                 let leadership = leadership.subscribe();
-                consumers.push((ConsumerArgs { context, source, inbox, leadership }, ActorSlot::default()));
+                let twin_suspected = twin_suspected.clone();
+                let args = ConsumerArgs { context, source, inbox, leadership, twin_suspected };
+                consumers.push((args, ActorSlot::default()));
             }
             sources.push((inbox.durable.clone(), message_source));
         }

@@ -312,7 +312,7 @@ impl Daemon {
                 // The client may have disconnected. The result is also in the status and the log.
                 let _ = reply.send(self.reload().await);
             }
-            ControlMsg::PauseChanged => self.database.pause_changed.notify_one(),
+            ControlMsg::PauseChanged => self.database.on_pause_changed(),
             ControlMsg::InboxChanged => self.database.actors.inbox_changed(),
         }
     }

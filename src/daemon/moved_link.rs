@@ -84,8 +84,7 @@ impl Daemon {
         let store = self.database.store.clone();
         self.announce_move("database.path names another file; finishing the old file's events", store.path(), new);
         let delivery = self.finish_old_file();
-        let on_pause_changed = |database: &Database| database.pause_changed.notify_one();
-        let signal = self.deliver_until_stopped(delivery, store.fatal_error(), on_pause_changed).await;
+        let signal = self.deliver_until_stopped(delivery, store.fatal_error(), Database::on_pause_changed).await;
         if signal == Some(Signal::StopNow) {
             return Exit::Failure;
         }

@@ -229,7 +229,6 @@ impl Daemon {
         let services = database_services(&context, &database, current.clone(), config, ingest);
         startup.listener = socket.release().await;
         let mut daemon = startup.finish(database, broker, services, None, current, store.path());
-        daemon.broker.watch_for_duplicate(&daemon.database.source, &daemon.database.status, &daemon.stop_listeners);
         daemon.maintenance_lock = maintenance_lock;
         Ok(daemon)
     }

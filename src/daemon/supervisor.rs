@@ -72,6 +72,8 @@ pub enum SettingsUpdate {
     Relay(Arc<RelaySettings>),
     /// Pauses or resumes publishing.
     Paused(bool),
+    /// See [`LeaderInput::SetHeld`].
+    Held(bool),
     /// New settings for the inbox with the same durable consumer name.
     Inbox(Arc<Inbox>),
     Retention(RetentionPeriods),
@@ -222,6 +224,12 @@ impl RootState {
                 }
                 self.args.relay_slot.cast(RelayMsg::Input(LeaderInput::SetPaused(paused)));
             }
+            SettingsUpdate::Held(is_held) => {
+                if let Some(relay) = &mut self.args.relay {
+                    relay.is_held = is_held;
+                }
+                self.args.relay_slot.cast(RelayMsg::Input(LeaderInput::SetHeld(is_held)));
+            }
             SettingsUpdate::Inbox(inbox) => {
                 let same = |args: &ConsumerArgs| args.inbox.settings.durable == inbox.settings.durable;
                 if let Some((args, slot)) = self.args.consumers.iter_mut().find(|(args, _)| same(args)) {
@@ -301,7 +309,7 @@ impl ActorTree {
     }
 
     /// Returns a closure that calls [`ActorTree::reconfigure`] without borrowing `self`.
-    pub(crate) fn reconfigure_fn(&self) -> impl Fn(SettingsUpdate) + Send + 'static {
+    pub(crate) fn reconfigure_fn(&self) -> impl Fn(SettingsUpdate) + Send + Sync + 'static {
         let root = self.root.clone();
         move |update| {
             // The cast fails only if the supervisor has stopped, in which case the daemon is exiting.

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use ractor::{Actor, ActorRef, RpcReplyPort};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -81,6 +81,8 @@ pub struct ConsumerArgs {
     pub source: Arc<dyn MessageSource>,
     pub inbox: Arc<Inbox>,
     pub leadership: watch::Receiver<LeaderStatus>,
+    /// Notified when another database with the same source may have stopped the inbox.
+    pub twin_suspected: Arc<Notify>,
 }
 
 /// The actor that consumes one inbox.
@@ -198,6 +200,10 @@ impl ConsumerState {
     fn on_written(&mut self, result: Result<ApplyResult>) {
         if result.as_ref().is_ok_and(|result| result.awaits_request) {
             self.report_waiting_replay();
+        }
+        // A conflict shows a daemon that has taken over that its predecessor has met the twin.
+        if matches!(result, Ok(ApplyResult { has_met_twin: true, .. }) | Err(StoreError::Conflict(_))) {
+            self.args.twin_suspected.notify_one();
         }
         self.step(ConsumerInput::Written(result));
     }

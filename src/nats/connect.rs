@@ -131,9 +131,11 @@ pub(super) async fn dial(nats: &Nats, name: &'static str) -> DialResult {
     dial_on_own_thread(nats, name, |options| options).await
 }
 
-/// Like [`dial`], but with small subscription buffers, for a subject that any client can flood.
+/// Like [`dial`], but with small subscription buffers, for a subject that any client can flood. The connection does
+/// not receive its own messages, so the server can tell it that nobody else listens.
 pub(super) async fn dial_for_announcements(nats: &Nats, name: &'static str) -> DialResult {
-    dial_on_own_thread(nats, name, |options| options.subscription_capacity(limits::UNREAD_ANNOUNCEMENTS)).await
+    dial_on_own_thread(nats, name, |options| options.subscription_capacity(limits::UNREAD_ANNOUNCEMENTS).no_echo())
+        .await
 }
 
 /// Like [`dial`], but the client runs on the current runtime, which the caller must drop when the connection has ended.

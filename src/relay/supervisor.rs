@@ -57,6 +57,8 @@ pub struct RelayArgs {
     pub settings: Arc<RelaySettings>,
     pub partitioning: Partitioning,
     pub paused: bool,
+    /// See [`LeaderInput::SetHeld`].
+    pub is_held: bool,
     /// Called by a standby before it takes over.
     pub reload: ReloadFn,
     /// Publishes whether this daemon is the leader, for components that only run on the leader.
@@ -86,6 +88,9 @@ impl Actor for RelaySupervisor {
 
     async fn pre_start(&self, myself: ActorRef<RelayMsg>, args: RelayArgs) -> ActorResult<SupervisorState> {
         args.context.shared_status.update(|status| status.relay_role = RelayRole::Starting);
+        if args.is_held {
+            myself.cast(RelayMsg::Input(LeaderInput::SetHeld(true)))?;
+        }
         myself.cast(RelayMsg::Input(LeaderInput::Tick))?;
         let election = LeaderElection::new(args.partitioning, args.settings.clone(), args.paused);
         Ok(SupervisorState {
@@ -151,8 +156,10 @@ impl Actor for RelaySupervisor {
 
 impl SupervisorState {
     async fn step(&mut self, input: LeaderInput) -> ActorResult {
-        if let LeaderInput::Reconfigure(settings) = &input {
-            self.args.settings = settings.clone();
+        match &input {
+            LeaderInput::Reconfigure(settings) => self.args.settings = settings.clone(),
+            LeaderInput::SetHeld(is_held) => self.args.is_held = *is_held,
+            _ => {}
         }
         for effect in self.election.step(input, Instant::now()) {
             self.perform(effect).await?;
@@ -200,6 +207,14 @@ impl SupervisorState {
                     reload.await;
                     LeaderInput::Tick
                 });
+            }
+            LeaderEffect::BecomeStandby { .. } if self.args.is_held => {
+                if let Some(lock) = self.lock.take() {
+                    lock.mark_clean_shutdown();
+                }
+                self.leadership = LeaderStatus::Standby;
+                self.webhooks.stop(&self.args.context);
+                status.update(|status| status.relay_role = RelayRole::Starting);
             }
             LeaderEffect::BecomeStandby { lost_epoch } => {
                 self.lock = None;

@@ -124,7 +124,7 @@ const INBOX_ORDER: Order =
 
 const INBOX_STORE_ORDER: Order = &[
     &["columns", "dedupe_table", "position", "quota", "skipped"],
-    &["dedupe_records", "durables", "waiting"],
+    &["dedupe_records", "durables", "twin", "waiting"],
     &["given_up", "messages", "record_summary", "replay"],
     &["given_up_index", "rename"],
 ];

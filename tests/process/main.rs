@@ -20,6 +20,7 @@ mod command_line;
 mod commands;
 mod compatibility;
 mod consuming;
+mod copied_file;
 mod copy;
 mod demo;
 mod dev;

@@ -281,10 +281,13 @@ fn schema_changes_under_the_daemon_do_not_corrupt_events() {
 fn cloned_database_is_reported_by_both_daemons() {
     let world = World::new();
     let node = world.started_node("plant-a");
+    await_status(&node, "a leader", s(30), |status| status["relay"]["role"] == "active");
     let mut copy = Node::new(&executable(), world.path(), "copy", &world.nats.url()).expect("a node");
     copy.set("source", "plant-a");
     let file = copy.database().display().to_string();
     node.cli(&["db", "backup", &file]).and_then(|output| output.ok()).expect("copied");
+    let lock_file = |node: &Node| node.dir().join("app.db.outboxd.lock");
+    std::fs::copy(lock_file(&node), lock_file(&copy)).expect("a cloned machine has the lock file too");
     copy.start().expect("daemon starts");
     for daemon in [&node, &copy] {
         let status =

@@ -41,6 +41,7 @@ use crate::store::dedupe_records::DedupeRecords;
 use crate::store::given_up::GivenUpEvents;
 use crate::store::replay::{self, Replay};
 use crate::store::skipped::{self, SkippedCounts};
+use crate::store::twin::{TwinCheck, Verdict};
 use crate::store::waiting;
 use crate::store::waiting::earlier::EarlierWaiting;
 use crate::store::waiting::summary::{WaitingChanges, WaitingSummary};
@@ -77,10 +78,13 @@ pub struct InboundBatch {
 /// The result of a transaction. It is only valid once the transaction has committed.
 #[derive(Debug, Default)]
 pub struct ApplyResult {
-    /// One per message, in order. There are fewer if the transaction ran out of its time budget, or ended a replay.
+    /// One per message, in order. There are fewer if the transaction ran out of its time budget, ended a replay, or
+    /// has met a twin.
     pub dispositions: Vec<Disposition>,
     /// Nothing was done, because the batch [has to wait](crate::consumer::ConsumerJob::awaits_request) for an HTTP request.
     pub awaits_request: bool,
+    /// The next message is from another database with the same source, so the inbox has [stopped](crate::store::twin).
+    pub has_met_twin: bool,
     /// The number of messages without a handler, regardless of the `unmatched` setting.
     pub unmatched: u64,
     /// The types of those messages, up to [`outboxd_event::limits::INBOX_UNMATCHED_TYPES`].
@@ -161,12 +165,18 @@ pub fn apply(
     let mut dispositions = Vec::with_capacity(range.len());
     let mut progress = BatchProgress::read(tx, &settings.durable, batch, recorded.last_seen)?;
     let mut earlier_rows = EarlierWaiting::new(inbox.name(), &batch.stream, acked + 1..=last_seq);
+    let twin_check = TwinCheck::read(tx, settings, &batch.stream_created, batch.backlog)?;
     for message in &batch.messages[range] {
         let seq = message.stream_seq;
         if seq <= acked {
             job.trace(message, &Disposition::Duplicate);
             dispositions.push(Disposition::Duplicate);
             continue;
+        }
+        let verdict = twin_check.examine(message, acked, progress.last_seen())?;
+        if verdict == Verdict::Stop {
+            job.result.has_met_twin = true;
+            break;
         }
         let marker = MessageMarker::of(message);
         let status = progress.location_status(message);
@@ -188,6 +198,11 @@ pub fn apply(
         }
         let origin = Origin::Stream { is_undone: progress.is_undone(marker) };
         let disposition = match admission::decide(Arrival::Live(facts)) {
+            _ if verdict != Verdict::Process => {
+                job.result.skipped.own += u64::from(verdict == Verdict::SkipAsOwn);
+                job.trace(message, &Disposition::Skipped);
+                Disposition::Skipped
+            }
             Admission::Process | Admission::ProcessAgain => job.process(message, origin, attempt)?,
             Admission::Skip(_) => {
                 job.trace(message, &Disposition::Duplicate);

@@ -260,6 +260,9 @@ pub(crate) struct Paused {
 pub(crate) struct Resumed {
     /// Whether there was a pause to end.
     pub was_paused: bool,
+    /// Whether the database had stopped as a possible copy, and now counts as the original. Absent if it had not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_taken_for_copy: bool,
     /// The webhooks that remain paused by themselves, if any. Only without `webhook`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paused_webhooks: Vec<String>,

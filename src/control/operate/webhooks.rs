@@ -36,7 +36,7 @@ pub(super) fn execute(
         WebhookAction::Resume {} => {
             let was_paused = operations::resume(tx, actor, name, now)?;
             let relay_paused = pause::read(tx)?.is_some_and(|pause| pause.ends_at(now).is_some());
-            Ok(Outcome::Resumed(Resumed { was_paused, paused_webhooks: Vec::new(), relay_paused: Some(relay_paused) }))
+            Ok(Outcome::Resumed(Resumed { was_paused, relay_paused: Some(relay_paused), ..Resumed::default() }))
         }
         WebhookAction::Remove(step) => {
             Ok(Outcome::Removal(RemovalProgress { removed: removal::remove_step(tx, actor, name, *step, now)? }))

@@ -108,6 +108,8 @@ catalog! {
     MaintenanceUnfinished: "maintenance_unfinished", Maintenance, WARN, Check::new("maintenance", Warn), Some(Warning);
     Paused: "paused", Paused, WARN, Check::new("daemon", Warn), Some(Paused);
     ReloadRejected: "reload_rejected", Reload, WARN, Check::new("running configuration", Warn), None;
+    // The database is new at its location, and has stopped because another one has its source.
+    SourceTaken: "source_taken", DuplicateSource, FAIL, Check::new("daemon", Fail), None;
     SourceShared: "source_shared", DuplicateSource, WARN, Check::probed("source", Warn), None;
 
     RelayDisabled: "relay_disabled", Late, FAIL, Check::new("backlog", Warn), None;

@@ -89,7 +89,8 @@ pub(in crate::control) fn find<'a>(facts: &'a Facts<'a>) -> Vec<Problem<'a>> {
     find_in_outbox(facts, &mut found);
     find_in_captures(facts, &mut found);
     if let Some(status) = facts.status {
-        found.add_if(SourceShared, present(&status.relay.twin), outbox::source_shared);
+        let other_relay = present(&status.relay.twin).filter(|_| facts.problems.source_taken.is_empty());
+        found.add_if(SourceShared, other_relay, outbox::source_shared);
         find_in_inbox(status, &mut found);
     }
     if facts.parked.aggregates > 0 {
@@ -184,6 +185,7 @@ fn find_in_daemon<'a>(status: &'a Status, found: &mut Found<'a>) {
         let check = if disk.sizes().is_disk_full() { Check { level: Level::Fail, ..usual } } else { usual };
         found.add_with_check(DiskLow, check, move || disks::low(disk, free));
     }
+    found.add_if(SourceTaken, present(&database.problems.source_taken), outbox::source_taken);
     found.add_if(PathMissing, present(&database.problems.path_missing), database::path_missing);
     found.add_if(WalOrphaned, any(&database.orphaned_wals), database::wal_orphaned);
     let Some(tenants @ TenantsStatus { counts, .. }) = &status.tenants else { return };

@@ -50,6 +50,20 @@ pub(super) fn paused(until: Millis) -> Description {
         .in_doctor(format!("paused until {end}"), fix)
 }
 
+pub(super) fn source_taken(why: &str) -> Description {
+    let summary = "Nothing is published or applied, because this database may be a copy";
+    Description::with_fix(summary, why, &source_taken_fix())
+}
+
+pub(crate) fn source_taken_fix() -> String {
+    format!(
+        "if this database is a copy, set source = \"NAME\" in its config.toml, give each of its inboxes an \
+         inbox.durable that the original does not use, and restart the daemon; if it is the original, stop the other \
+         daemon and run `{}`",
+        suggest!(Resume)
+    )
+}
+
 pub(super) fn source_shared(host: &str) -> Description {
     let cause = format!("the other relay runs on {host}, and one of the two databases is a copy");
     let fix = "give the copy its own source with source = \"NAME\" in its config.toml";

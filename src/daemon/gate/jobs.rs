@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::daemon::restore_check::RestoreCheck;
 use crate::database::DatabaseContext;
@@ -20,21 +21,32 @@ pub(super) struct JobRunner {
     broker: Arc<JetStream>,
     context: DatabaseContext,
     restore_check: RestoreCheck,
+    /// False while the database may be a copy, whose comparison would take the original's events for lost ones.
+    may_publish: watch::Receiver<bool>,
     /// The reader of the running check, from its last [`Job::ReadHead`].
     checker: Mutex<Option<Arc<AckChecker>>>,
 }
 
 impl JobRunner {
-    pub(super) fn new(broker: Arc<JetStream>, context: DatabaseContext, restore_check: RestoreCheck) -> Self {
-        Self { broker, context, restore_check, checker: Mutex::default() }
+    pub(super) fn new(
+        broker: Arc<JetStream>,
+        context: DatabaseContext,
+        restore_check: RestoreCheck,
+        may_publish: watch::Receiver<bool>,
+    ) -> Self {
+        Self { broker, context, restore_check, may_publish, checker: Mutex::default() }
     }
 
     pub(super) async fn run(&self, id: JobId, job: Job, on_restore_suspected: &(impl Fn() + Sync)) -> GateInput {
         let store = &self.context.store;
         let result = match job {
-            Job::Compare(epoch) => JobResult::Compared(
-                self.restore_check.run(&self.broker, &self.context, epoch, on_restore_suspected).await,
-            ),
+            Job::Compare(epoch) => {
+                // The sender is dropped only after it has sent true, or together with this task.
+                let _ = self.may_publish.clone().wait_for(|may_publish| *may_publish).await;
+                JobResult::Compared(
+                    self.restore_check.run(&self.broker, &self.context, epoch, on_restore_suspected).await,
+                )
+            }
             // Other tasks report a database that cannot be read.
             Job::ReadAck(ack) => {
                 JobResult::IsRecorded(store.check(move |conn| ack.is_recorded(conn)).await.unwrap_or(true))

@@ -2,8 +2,8 @@
 //!
 //! A `worker` thread keeps a connection open and runs one `session` on it at a time. The session passes requests
 //! through the `pipeline`, which builds their headers with `header_block`. It validates the server's replies in `acks`,
-//! and uses `session_state` to decide whether publishing is possible. `duplicate_source` warns if another relay
-//! publishes under the same source.
+//! and uses `session_state` to decide whether publishing is possible. `duplicate_source` detects another relay
+//! that publishes under the same source.
 
 mod acks;
 pub(crate) mod duplicate_source;

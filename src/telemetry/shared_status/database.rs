@@ -223,6 +223,9 @@ pub struct DatabaseProblems {
     /// Which file the daemon stays on, because `database.path` names none. Absent if the path names a file.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub path_missing: String,
+    /// Why the daemon takes the database for a copy, and neither publishes nor applies events. Absent if it does not.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub source_taken: String,
     /// The evidence that the stream has lost events that it acknowledged. Absent if there is no sign of that.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stream_lost: String,

@@ -322,6 +322,7 @@ impl Fixture {
                 settings: Arc::new(settings),
                 partitioning: Partitioning { publishers: options.publishers, batches_per_fetch: options.batches },
                 paused: false,
+                is_held: false,
                 reload: Arc::new(|| Box::pin(async {})),
                 leadership: watch::Sender::new(outboxd::database::LeaderStatus::TakingOver),
             }),

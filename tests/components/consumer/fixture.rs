@@ -175,6 +175,7 @@ impl Hub {
         let settings = settings(config);
         let source = Arc::new(JetStreamSource::new(settings, shared_status.clone()));
         let args = ConsumerArgs {
+            twin_suspected: Arc::default(),
             context: DatabaseContext {
                 store,
                 writer: handle,

@@ -130,3 +130,28 @@ fn deleted_rows_and_an_empty_table_do_not_hide_rows_from_before_the_capture() {
         assert_eq!(pair.succeeds("init", &[]).contains("before its capture"), !older.is_empty());
     }
 }
+
+#[test]
+fn gap_is_reported_if_the_source_gets_its_own_name_after_copy_init() {
+    let world = World::new();
+    let mut source = world.bare_node("site");
+    source.unset("source").write_config().expect("written");
+    source.init(&[]).expect("db init");
+    execute(&source, &format!("{TABLE}; {ROWS}"));
+    run(&source, "capture add t");
+    let mut copy = copy_node(&world, "hub", toml::Table::new());
+    run_args(&copy, &["copy", "init", SOURCE]);
+    source.start().expect("up");
+    copy.start().expect("up");
+    execute(&source, "INSERT INTO t VALUES (3, 3)");
+    await_i64(&copy, "SELECT count(*) FROM t", 1..=1, s(60));
+    await_i64(
+        &copy,
+        "SELECT count(*) FROM outboxd_copy_tables WHERE divergence IS NOT NULL AND has_events",
+        1..=1,
+        s(60),
+    );
+    await_status(&copy, "the report", s(60), |status| has_problem(status, "copy_diverged"));
+    run(&source, "copy resync");
+    assert_complete(&copy);
+}

@@ -95,7 +95,8 @@ impl PreparedRestore {
             );
         }
         let source = origin::source(&opened.conn)?;
-        let of_same_source = replaced.as_ref().filter(|conn| origin::source(conn).is_ok_and(|other| other == source));
+        let is_same = |other: String| outboxd_store::outbox::generated_source::is_same_database(&other, &source);
+        let of_same_source = replaced.as_ref().filter(|conn| origin::source(conn).is_ok_and(is_same));
         // Each step advances version counters, which hides from the later ones what it has accounted for.
         let erasures = match of_same_source {
             Some(replaced) => direct::write(&candidate.file, |tx| erase::restore::prepare(tx, replaced))?,

@@ -40,6 +40,8 @@ struct Cache {
     absent: HashMap<String, Rc<AbsentTable>>,
     /// The sources and aggregate types that are known to have other events.
     shared: HashSet<String>,
+    /// The sources that have nothing to inherit from `copy init`.
+    registered: HashSet<String>,
     /// The tables whose recency is up to date.
     touched: HashSet<i64>,
     /// Every table is known to have missed events.
@@ -133,6 +135,7 @@ impl CopySession {
     }
 
     pub(super) fn absent_table(&self, conn: &Connection, origin: Origin<'_>) -> Result<Rc<AbsentTable>> {
+        self.inherit_registration(conn, origin.source)?;
         self.cached(
             |cache| &mut cache.absent,
             origin.params().join("\0"),
@@ -141,8 +144,20 @@ impl CopySession {
     }
 
     pub(super) fn find(&self, conn: &Connection, origin: Origin<'_>) -> Result<Option<Rc<CopiedTable>>> {
+        self.inherit_registration(conn, origin.source)?;
         let read = || Ok(CopiedTable::find(conn, origin)?.map(Rc::new));
         self.cached(|cache| &mut cache.copies, origin.params().join("\0"), read)
+    }
+
+    fn inherit_registration(&self, conn: &Connection, source: &str) -> Result<()> {
+        if self.0.borrow().cache.registered.contains(source) {
+            return Ok(());
+        }
+        if state::inherit_registration(conn, source)? {
+            self.invalidate();
+        }
+        self.0.borrow_mut().cache.registered.insert(source.to_owned());
+        Ok(())
     }
 
     /// Returns the state for an event that is applied. The first one of an origin may reveal a conflict.

@@ -8,6 +8,7 @@ use super::divergence::Divergence;
 use outboxd_capture::markers::End;
 use outboxd_capture::spec::contains;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::generated_source::is_derived_from;
 use outboxd_store::schema::meta::{self, Json, Key};
 use outboxd_store::schema::{self, ddl};
 use outboxd_store::sqlite::error::{Result, Step};
@@ -294,6 +295,22 @@ pub(crate) fn record_new_position(tx: &Transaction<'_>) -> Result<()> {
         SET resync = json_set(resync, '$.stream_seq', 0, '$.phase', 'abandoned'), active_at = NULL WHERE json_valid(resync)";
     record_loss(tx)?;
     tx.execute_cached(SQL, []).step(WRITE).map(drop)
+}
+
+/// Gives a source what `copy init` has recorded under the source that its database had before its first start. Returns
+/// whether there was anything.
+pub(super) fn inherit_registration(conn: &Connection, source: &str) -> Result<bool> {
+    const IS_KNOWN: &str = "SELECT 1 FROM outboxd_copy_tables WHERE source = ?1";
+    const UNUSED: &str = "SELECT source FROM outboxd_copy_tables GROUP BY source HAVING NOT max(has_events)";
+    const INHERIT: &str =
+        "UPDATE outboxd_copy_tables SET source = ?2, label = iif(label = ?1, ?2, label) WHERE source = ?1";
+    if conn.exists(IS_KNOWN, [source]).step(READ)? {
+        return Ok(false);
+    }
+    let unused: Vec<String> = conn.fetch_all(UNUSED, [], |row| row.get(0)).step(READ)?;
+    let Some(parent) = unused.iter().find(|parent| is_derived_from(source, parent)) else { return Ok(false) };
+    conn.execute_cached(INHERIT, (parent, source)).step(WRITE)?;
+    Ok(true)
 }
 
 /// Returns whether a table is copied from these events.

@@ -126,6 +126,10 @@ impl<'a> BatchProgress<'a> {
         self.last_seen = message;
     }
 
+    pub(super) fn last_seen(&self) -> MessageMarker {
+        self.last_seen
+    }
+
     /// Remembers a message that has had no handler.
     pub(super) fn note_skipped(&mut self, message: MessageMarker) {
         self.passed.checkpoints.add_skipped(message);

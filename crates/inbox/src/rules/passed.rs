@@ -255,6 +255,12 @@ impl Passed {
         self.reread = None;
     }
 
+    /// Forgets the history after `seq`, from where the consumer reads the same messages again.
+    pub(crate) fn go_back_to(&mut self, seq: u64) {
+        self.history.truncate(seq);
+        self.checkpoints.truncate(seq);
+    }
+
     /// Records that a stream has lost its messages after `last_kept`, and reuses their sequences since `reused_at`.
     pub(crate) fn roll_back(
         &mut self,

@@ -13,4 +13,5 @@ pub(crate) mod record_summary;
 pub(crate) mod rename;
 pub mod replay;
 pub mod skipped;
+pub mod twin;
 pub mod waiting;

@@ -106,6 +106,14 @@ pub(crate) fn advance(
     tx.execute_cached(SQL, row).map(drop).step("advance the position of the inbox")
 }
 
+/// Moves the position back within its stream.
+pub(super) fn go_back(tx: &Transaction<'_>, durable: &str, acked_seq: u64, seen: MessageMarker) -> Result<()> {
+    const SQL: &str =
+        "UPDATE outboxd_inbox_position SET settled_seq = ?2, seen_seq = ?3, seen_at = ?4 WHERE durable = ?1";
+    let row = (durable, sql_seq(acked_seq), sql_seq(seen.stream_seq), seen.stored_at);
+    tx.execute(SQL, row).map(drop).step("move the position of the inbox back")
+}
+
 /// Adds a batch to the persistent counters of a durable consumer.
 pub(crate) fn update_counters(
     tx: &Transaction<'_>,

@@ -6,7 +6,7 @@
 use rusqlite::Transaction;
 
 use crate::store::replay::{self, INTERRUPTED, REPLAYS};
-use crate::store::{durables, position, skipped};
+use crate::store::{durables, position, skipped, twin};
 use crate::types::InboxSettings;
 use outboxd_store::schema::{self, meta};
 use outboxd_store::sqlite::error::{Result, Step};
@@ -30,6 +30,7 @@ pub(crate) fn take_over(tx: &Transaction<'_>, settings: &InboxSettings, former: 
     position::write_passed(tx, durable, &passed)?;
     position::PASSED.of(former).delete(tx)?;
     skipped::transfer(tx, former, durable)?;
+    twin::transfer(tx, former, durable)?;
     meta::INBOX_NAME.of(former).set(tx, &settings.name)?;
     for family in [REPLAYS, INTERRUPTED] {
         let key = family.of(settings.stored_name());

@@ -6,6 +6,7 @@
 //! | `Standby` | To `TakingOver` if the leader exits or falls silent. The configuration is reloaded first. |
 //! | `TakingOver` | To `Leader` when the takeover commits, or to `Standby` if the claim is no longer valid. |
 //! | `Leader` | To `TakingOver` when fenced or replaced. That attempt shows whether it is still the leader. |
+//! | `Held` | Entered from any role above by [`LeaderInput::SetHeld`]. To `Starting` when the hold ends. |
 //! | `Draining` | None. The process is about to exit. |
 //!
 //! The leader holds a lock file, which is released as soon as its process exits. A frozen leader keeps the lock, so
@@ -77,6 +78,8 @@ pub enum LeaderInput {
     Reconfigure(Arc<RelaySettings>),
     /// Pauses or resumes publishing.
     SetPaused(bool),
+    /// Begins or ends a time in which this daemon must not be the leader, because its database may be a copy.
+    SetHeld(bool),
     /// The process is shutting down. Publishers that stop from now on are not restarted.
     Drain,
 }
@@ -93,8 +96,8 @@ pub enum LeaderEffect {
     Write(LeaderJob, Duration),
     /// Reload the configuration. Reply with [`LeaderInput::Tick`], whether or not that succeeds.
     ReloadConfig,
-    /// Another daemon is the leader. `lost_epoch` is set if it took over from this one, which must then release the
-    /// lock file and stop its webhooks.
+    /// Another daemon is the leader, or this one is held. `lost_epoch` is set if another has taken over from this one.
+    /// Release the lock file and stop the webhooks.
     BecomeStandby { lost_epoch: Option<Epoch> },
     /// This daemon is the leader, and its publishers are about to start.
     ///
@@ -170,6 +173,8 @@ enum Role {
     TakingOver(LeadershipClaim),
     /// This daemon is the leader.
     Leader(LeaderState),
+    /// This daemon must not be the leader.
+    Held,
     /// The process is shutting down.
     Draining,
 }
@@ -311,6 +316,7 @@ impl LeaderElection {
                 self.paused = paused;
                 self.broadcast(|| PublisherInput::SetPaused(paused));
             }
+            LeaderInput::SetHeld(is_held) => self.set_held(is_held),
             LeaderInput::Drain => self.role = Role::Draining,
         }
         std::mem::take(&mut self.effects)
@@ -326,7 +332,7 @@ impl LeaderElection {
                 self.write(LeaderJob::StandbyHeartbeat);
             }
             Role::Starting | Role::Standby(_) | Role::Leader(_) => self.push(LeaderEffect::Poll { max_lease }),
-            Role::TakingOver(_) | Role::Draining => self.schedule_tick(),
+            Role::TakingOver(_) | Role::Held | Role::Draining => self.schedule_tick(),
         }
     }
 
@@ -345,7 +351,7 @@ impl LeaderElection {
                     return self.write(LeaderJob::LeaderHeartbeat);
                 }
             }
-            (Role::TakingOver(_) | Role::Draining, _) => {}
+            (Role::TakingOver(_) | Role::Held | Role::Draining, _) => {}
             (_, Err(error)) => self.push(LeaderEffect::ReportError("cannot acquire the leader lock file", error)),
             (_, Ok(Some(crashed))) => claim = Some(LeadershipClaim::Lock { crashed }),
             (Role::Starting, Ok(None)) => self.become_standby(now, None),
@@ -383,6 +389,18 @@ impl LeaderElection {
     fn become_standby(&mut self, silent_since: Instant, lost_epoch: Option<Epoch>) {
         self.role = Role::Standby(StandbyState::new(silent_since));
         self.push(LeaderEffect::BecomeStandby { lost_epoch });
+    }
+
+    fn set_held(&mut self, is_held: bool) {
+        match (&self.role, is_held) {
+            (Role::Held, false) => self.role = Role::Starting,
+            (Role::Held | Role::Draining, true) | (_, false) => {}
+            (_, true) => {
+                self.role = Role::Held;
+                self.push(LeaderEffect::StopPublishers);
+                self.push(LeaderEffect::BecomeStandby { lost_epoch: None });
+            }
+        }
     }
 
     fn on_takeover_finished(&mut self, handover: Option<Leadership>, now: Instant) {
@@ -704,6 +722,16 @@ mod tests {
         assert_eq!(harness.advance(LEASE * 3), "");
         harness.lock = Some(true);
         assert_eq!(harness.advance(LOCK_POLL_INTERVAL), "refresh, dismiss, take by lock, relay 1, start 0");
+    }
+
+    #[test]
+    fn held_leader_steps_down_and_takes_over_again_afterwards() {
+        let mut harness = Harness::new(Some(false));
+        assert_eq!(harness.after(LeaderInput::SetHeld(true)), "dismiss, stand by");
+        assert_eq!(harness.advance(LEASE * 3), "");
+        harness.epoch = Some(2);
+        harness.after(LeaderInput::SetHeld(false));
+        assert_eq!(harness.advance(LOCK_POLL_INTERVAL), "take by lock, relay 2, start 0");
     }
 
     #[test]

@@ -27,6 +27,8 @@ use outboxd_store::sqlite::error::{Result, StoreError};
 const SAMPLES: &str = r#"
 processed_events existed = true
 dev_additions = {"tables":true,"wal_mode":false,"captures":["orders"],"webhooks":["dev"]}
+new_file = {"source":"shop","since":9,"last_seq":3,"file":{"inode":7,"created_at":8},"phase":{"waiting":{"host":"edge-7"}}}
+new_file = {"source":"shop","since":9,"last_seq":3,"file":{"inode":7,"created_at":null},"phase":"stopped"}
 destinations = [{"stream":"EVENTS","source":"shop"}]
 checked_stream = {"created":"2026-12-31T10:59:54.524910678Z","unconfirmed_until":0}
 checked_stream = {"created":"x","unconfirmed_until":4,"unconfirmed_at":9,"are_unconfirmed_consumable":true,"is_queue":true,"first_seen_seq":3}
@@ -59,6 +61,8 @@ inbox_passed:hub = {"beginning":null,"ranges":[],"trail":{"gaps":[],"markers":[]
 inbox_passed:hub = {"beginning":null,"ranges":[],"trail":{"gaps":[],"markers":[]},"checkpoints":{"periodic":[{"stream_seq":1,"stored_at":7}],"skipped":[]},"reread":{"after":{"stream_seq":1,"stored_at":7},"before":{"stream_seq":3,"stored_at":9}},"stream_change":{"at":5,"skips_old_until_seq":3,"began_at":1,"former":{"stream":"OLD","acked_seq":2,"last_seen_at":4,"trail":{"gaps":[],"markers":[]}}}}
 inbox_replay:audit = {"durable":"audit","selection":{"event_types":["order.*"],"aggregate":["order","7"],"from":9,"is_again":true},"started_at":9,"began_after":1,"cursor":2,"end":3,"stream_created":"x","last_seen":{"stream_seq":3,"stored_at":9},"stored_until":9,"old_until":9,"expected":{"until_seq":3,"messages":1,"handlers":[["*",7]],"filter_subjects":["events.>"]},"counts":{"events":1,"unchanged":0,"deferred":0,"skipped":{"applied":0,"no_handler":0,"discarded":0,"classic":0,"expired":0}},"interruption":null}
 inbox_interrupted_replay:audit = {"durable":"audit","selection":{"event_types":["order.*"],"aggregate":["order","7"],"from":9,"is_again":true},"started_at":9,"began_after":1,"cursor":2,"end":3,"stream_created":"x","last_seen":{"stream_seq":3,"stored_at":9},"stored_until":9,"old_until":9,"expected":{"until_seq":3,"messages":1,"handlers":[["*",7]],"filter_subjects":["events.>"]},"counts":{"events":1,"unchanged":0,"deferred":0,"skipped":{"applied":0,"no_handler":0,"discarded":0,"classic":0,"expired":0}},"interruption":"stream_changed"}
+inbox_first_unknown:audit = {"stream_created":"x","acked_seq":3,"last_seen":{"stream_seq":3,"stored_at":9}}
+inbox_former_source:audit = {"source":"shop","last_seq":3,"highest_seq":4,"rewound_from":{"stream_seq":3,"stored_at":9}}
 copy missed = {"kind":"missed_events"}
 copy discarded shop = {"kind":"discarded_events"}
 copy sweep 1 = {"inbox":"","copy":1,"cursor":[7],"removed":2}
@@ -87,6 +91,7 @@ fn decode(conn: &Connection, key: &str) -> Result<Value> {
     match key {
         "processed_events existed" => json(meta::PROCESSED_EXISTED.typed::<bool>().get(conn)),
         "dev_additions" => json(dev::ADDITIONS.get(conn)),
+        "new_file" => json(outboxd_store::outbox::new_file::NEW_FILE.get(conn)),
         "destinations" => json(DESTINATIONS.get(conn)),
         "checked_stream" => json(CHECKED_STREAM.get(conn)),
         "lost places 1" => json(LOST_LOCATIONS.of(1).get(conn)),
@@ -112,6 +117,8 @@ fn decode(conn: &Connection, key: &str) -> Result<Value> {
         "inbox_passed:hub" => json(inbox::store::position::PASSED.of("hub").get(conn)),
         "inbox_replay:audit" => json(inbox::store::replay::REPLAYS.of("audit").get(conn)),
         "inbox_interrupted_replay:audit" => json(inbox::store::replay::INTERRUPTED.of("audit").get(conn)),
+        "inbox_first_unknown:audit" => json(inbox::store::twin::FIRST_UNKNOWN.of("audit").get(conn)),
+        "inbox_former_source:audit" => json(inbox::store::twin::FORMER_SOURCE.of("audit").get(conn)),
         "copy missed" => json(meta::COPY_MISSED.typed::<Divergence>().get(conn)),
         "copy discarded shop" => json(meta::COPY_DISCARDED.typed::<Divergence>().of("shop").get(conn)),
         "copy sweep 1" => json(SWEEPS.of(1).get(conn)),

@@ -13,17 +13,21 @@
 //! to, and [`stream_gaps`] remembers the aggregate types whose earlier events the stream lacks. [`stream_use`] tells
 //! whether the database has used the current stream. [`provisional`] has the acks that a power failure could still undo,
 //! and [`only_copies`] the rows that retention must keep for that reason.
+//!
+//! [`generated_source`] and [`new_file`] keep a copy of a database apart from its original.
 
 pub mod audit;
 pub mod checked_stream;
 pub mod commit_times;
 pub mod derived_ids;
 pub mod destinations;
+pub mod generated_source;
 pub mod generation;
 pub mod insert;
 pub mod lease;
 pub mod lost_events;
 pub mod lost_locations;
+pub mod new_file;
 pub mod only_copies;
 pub mod operations;
 pub mod origin;

@@ -92,6 +92,7 @@ impl Scene {
                 counts.paused_until = Some(Millis::MAX);
             }
             ReloadRejected => process.config.last_reload = LastReload::Rejected,
+            SourceTaken => database.problems.source_taken = why(),
             SourceShared => database.duplicate_source_host = Some("twin".into()),
             RelayDisabled => {
                 database.relay_role = RelayRole::Off;

@@ -20,7 +20,7 @@ use crate::inline::backfill::missed;
 use crate::inline::reconcile::Observer;
 use crate::inline::record::recorded;
 use outboxd_event::Seq;
-use outboxd_store::outbox::{generation, origin};
+use outboxd_store::outbox::{generated_source, generation, origin};
 use outboxd_store::schema;
 use outboxd_store::sqlite::connection::{parent_dir, sidecar};
 use outboxd_store::sqlite::error::{Result, Step, StoreError, chain};
@@ -177,7 +177,7 @@ impl BaselineClaim {
         // The comparison reports a baseline that cannot be read.
         let Ok(Some((_, header))) = self.open() else { return Ok(false) };
         match header.source {
-            Some(saved) => Ok(saved != origin::source(conn)?),
+            Some(saved) => Ok(!generated_source::is_same_database(&origin::source(conn)?, &saved)),
             // A baseline from an earlier release has no source. A different database has no record of the maintenance
             // in its audit log. A restored backup has no such record either, but a backup has published events.
             None => Ok(!has_started_maintenance(conn)? && !origin::may_have_published(conn)?),

@@ -33,6 +33,8 @@ keys! {
     pub SCHEMA_VERSION: Key<Integer> = "schema_version";
     /// The name under which this outbox publishes.
     pub SOURCE: Key<Text> = "source";
+    /// The file is new at its location. Without the record, that is decided again from the lock file.
+    pub(crate) NEW_FILE: Key<Cache> = "new_file";
     /// When our tables were created.
     pub CREATED_AT: Key<Text> = "created_at";
     /// The release that created our tables, or `db schema`.
@@ -197,6 +199,12 @@ keys! {
     pub INBOX_REPLAY: Family<Json> = "inbox_replay:";
     /// By the same: its latest interrupted replay, until that is repeated or cancelled.
     pub INBOX_INTERRUPTED_REPLAY: Family<Json> = "inbox_interrupted_replay:";
+    /// By durable consumer: where it has first skipped an event of a new file's source that the outbox does not know.
+    /// Without the record, a copy needs a replay for those events.
+    pub INBOX_FIRST_UNKNOWN: Family<Cache> = "inbox_first_unknown:";
+    /// By the same: the source that a copy had before it got its own. Without the record, the events of that source are
+    /// treated like those of any other.
+    pub INBOX_FORMER_SOURCE: Family<Cache> = "inbox_former_source:";
     /// The time of the newest dedupe record that retention has deleted, or 0 if it is known to have deleted none.
     pub INBOX_PRUNED_UNTIL: Key<Integer> = "inbox_pruned_until_ms";
     /// By durable consumer: the number of this database's own events that it has skipped.
