@@ -311,6 +311,7 @@ fn sample_event(data: &RawValue, now: Millis) -> PendingEvent {
         event_id,
         oversize: None,
         invalid_utf8: None,
+        version_floor: None,
         headers_json: None,
         created_at: time::format_stored(now).into(),
         created: Some(now),

@@ -73,8 +73,8 @@ impl RestoreCheck {
         if let Some(lost) = lost {
             tracing::warn!(
                 tenant,
-                "the database is older than the stream, possibly restored from a backup: {lost}; new events continue \
-                 with higher versions"
+                "the database is older than the stream, possibly restored from a backup: {lost}; outboxd assigns \
+                 higher versions from now on, but the application must advance any versions that it assigns itself"
             );
         } else if !is_complete {
             tracing::info!(
@@ -214,7 +214,7 @@ async fn compare<F: Future<Output = Result<Reconciliation, StoreError>>>(
             _ => &mut scan,
         };
         let read = stream.next_page(source);
-        let page = if required || std::mem::take(&mut is_first_page) {
+        let page = if !comparison.may_stop_early() || std::mem::take(&mut is_first_page) {
             read.await
         } else {
             let Ok(page) = timeout_at(deadline, read).await else { break };

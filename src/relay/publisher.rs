@@ -25,10 +25,12 @@ use crate::telemetry::trace;
 use outboxd_event::Millis;
 use outboxd_event::rate_limiter::{SenderId, SharedRateLimiter};
 use outboxd_relay::leader::election::LeaderInput;
+use outboxd_relay::publisher::jobs::RecordResultsJob;
 use outboxd_relay::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_store::outbox::lease::{Epoch, Fenced};
 use outboxd_store::outbox::rows::{self, HasEvents};
 use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::lock_file::sent::SentLog;
 
 /// A message to a publisher.
 #[derive(Debug)]
@@ -49,6 +51,7 @@ pub(crate) struct PublisherArgs {
     pub broker: Arc<dyn Broker>,
     pub epoch: Epoch,
     pub last_ack: Arc<LastAck>,
+    pub sent: SentLog,
     pub reporter: TelemetryReporter,
     pub heartbeat: Heartbeat,
     pub supervisor: ActorRef<RelayMsg>,
@@ -248,11 +251,7 @@ impl PublisherState {
             PublisherEffect::Renew(job) => {
                 self.spawn_write(JobKind::Lease, move |tx| job.run(tx), PublisherInput::Renewed)
             }
-            PublisherEffect::RecordResults(job) => self.spawn_write(
-                JobKind::Record(job.next_write),
-                move |tx| job.run(tx),
-                PublisherInput::ResultsRecorded,
-            ),
+            PublisherEffect::RecordResults(job) => self.record_results(job),
             PublisherEffect::ReadAggregateKey(seq) => {
                 let store = args.shared.context.store.clone();
                 let read = move |conn: &Connection| rows::read_key(conn, seq);
@@ -287,6 +286,24 @@ impl PublisherState {
                 let _ = args.supervisor.cast(RelayMsg::Input(LeaderInput::Fenced(args.epoch)));
             }
         }
+    }
+
+    /// Records results in the database, and then the last published event in the lock file.
+    fn record_results(&self, job: RecordResultsJob) {
+        let writer = self.args.shared.context.writer.clone();
+        let sent = self.args.sent.clone();
+        let kind = JobKind::Record(job.next_write);
+        let record = move |tx: &Transaction<'_>| match job.run(tx)? {
+            Fenced::Lost => Ok((Fenced::Lost, None)),
+            applied @ Fenced::Applied(_) => Ok((applied, job.last_published(tx)?)),
+        };
+        self.spawn_input(async move {
+            let recorded = writer.write(kind, record).await;
+            if let Ok((_, Some(event))) = recorded {
+                sent.advance(event);
+            }
+            PublisherInput::ResultsRecorded(recorded.map(|(changed, _)| changed))
+        });
     }
 
     /// Runs `work` in a task and sends its output to this actor.

@@ -23,10 +23,13 @@ use crate::relay::webhook::WebhookActors;
 use crate::telemetry::routine;
 use crate::telemetry::shared_status::RelayRole;
 use outboxd_relay::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
+use outboxd_relay::leader::jobs::LeaderJob;
 use outboxd_relay::leader::store::{self, LeadershipClaim};
 use outboxd_relay::publisher::settings::{Partitioning, RelaySettings};
+use outboxd_store::outbox::rollback::{History, Recovery};
 use outboxd_store::sqlite::error::{Result, chain};
 use outboxd_store::sqlite::lock_file::LeaderLock;
+use outboxd_store::sqlite::lock_file::sent::SentLog;
 
 /// A message to the relay supervisor.
 #[derive(Debug)]
@@ -74,6 +77,7 @@ pub(crate) struct SupervisorState {
     myself: ActorRef<RelayMsg>,
     election: LeaderElection,
     lock: Option<LeaderLock>,
+    sent: SentLog,
     /// Indexed by partition, with `None` for a publisher that crashed. Empty unless this daemon is the leader.
     publishers: Vec<Option<ActorRef<PublisherMsg>>>,
     webhooks: WebhookActors,
@@ -93,13 +97,15 @@ impl Actor for RelaySupervisor {
         }
         myself.cast(RelayMsg::Input(LeaderInput::Tick))?;
         let election = LeaderElection::new(args.partitioning, args.settings.clone(), args.paused);
+        let sent = SentLog::default();
         Ok(SupervisorState {
             args,
             myself,
             election,
             lock: None,
+            sent: sent.clone(),
             publishers: Vec::new(),
-            webhooks: WebhookActors::default(),
+            webhooks: WebhookActors::new(sent),
             leadership: LeaderStatus::TakingOver,
             last_ack: Arc::default(),
         })
@@ -161,6 +167,9 @@ impl SupervisorState {
             LeaderInput::SetHeld(is_held) => self.args.is_held = *is_held,
             _ => {}
         }
+        if let LeaderInput::TakeoverFinished(Some(leadership)) = &input {
+            self.update_lock_file(leadership.recovery);
+        }
         for effect in self.election.step(input, Instant::now()) {
             self.perform(effect).await?;
         }
@@ -189,6 +198,8 @@ impl SupervisorState {
                 let writer = writer.clone();
                 let clock = clock.clone();
                 let retry = job.clone();
+                let history =
+                    if matches!(job, LeaderJob::TakeOver(..)) { self.read_history() } else { History::default() };
                 let random = ((self.args.rng)() * f64::from(u32::MAX)) as u32;
                 self.spawn_input(async move {
                     // Even a zero sleep lasts until the next millisecond.
@@ -196,7 +207,7 @@ impl SupervisorState {
                         tokio::time::sleep(delay).await;
                     }
                     let result = writer
-                        .write(JobKind::Leadership, move |tx| job.run(tx, Instant::now(), clock.now(), random))
+                        .write(JobKind::Leadership, move |tx| job.run(tx, history, Instant::now(), clock.now(), random))
                         .await;
                     result.unwrap_or_else(|error| LeaderInput::JobFailed(retry, error))
                 });
@@ -262,6 +273,7 @@ impl SupervisorState {
                     broker: self.args.broker.clone().ok_or("a publisher needs a broker")?,
                     epoch,
                     last_ack: self.last_ack.clone(),
+                    sent: self.sent.clone(),
                     reporter: TelemetryReporter::new(publisher, status.clone(), metrics.clone()),
                     heartbeat: status.loops().register(&format!("publisher-{publisher}"), limits::STALL),
                     supervisor: self.myself.clone(),
@@ -323,6 +335,34 @@ impl SupervisorState {
             }
         }
         Ok(self.lock.as_ref().map(|lock| lock.previous_crashed))
+    }
+
+    /// Reads what the lock file says about the earlier leaders.
+    fn read_history(&self) -> History {
+        let last_sent = self.sent.open(self.args.context.store.path(), self.lock.as_ref(), &self.args.settings.source);
+        History { is_unknown: self.lock.as_ref().is_some_and(|lock| lock.is_new), last_sent }
+    }
+
+    /// Keeps the next takeover from acting on the same history again, and reports a restore.
+    fn update_lock_file(&mut self, recovery: Option<Recovery>) {
+        if let Some(lock) = &mut self.lock {
+            lock.is_new = false;
+        }
+        let Some(Recovery { estimate, last_sent }) = recovery else { return };
+        self.sent.replace(last_sent);
+        let tenant = self.args.context.shared_status.tenant();
+        match estimate {
+            Some(lost) => tracing::warn!(
+                tenant,
+                "the lock file shows that the database was restored or emptied; outboxd assigns higher versions from now \
+                 on; if the application assigns versions itself, add {lost} to each of them; new rows may get the ids \
+                 of lost rows"
+            ),
+            None => tracing::info!(
+                tenant,
+                "the lock file shows that the database was restored or emptied; comparing it with the stream"
+            ),
+        }
     }
 
     /// Runs `work` in a task and sends its output to this actor.

@@ -15,7 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
-use crate::ports::WebhookEndpoint;
+use crate::ports::{Broker, ConnectionState, WebhookEndpoint};
 use crate::relay::{RelayArgs, RelayMsg, screen};
 use outboxd_event::{Millis, Seq};
 use outboxd_relay::leader::election::LeaderInput;
@@ -25,7 +25,9 @@ use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_relay::webhook::state_machine::{Assignment, WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
 use outboxd_relay::webhook::types::{PostResult, WebhookRequest};
 use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::outbox::reconcile;
 use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::lock_file::sent::{SentEvent, SentLog};
 
 mod actors;
 mod reporter;
@@ -34,6 +36,9 @@ pub(super) use actors::WebhookActors;
 
 /// How long the expressions of one read may take before the rest of its events are left for the next.
 const PREPARE_TIME: Duration = Duration::from_millis(100);
+
+/// How long a webhook waits for a restored database to be compared with the stream.
+const COMPARISON_WAIT: Duration = Duration::from_secs(10);
 
 /// A message to a webhook.
 #[derive(Debug)]
@@ -53,6 +58,7 @@ struct WebhookArgs {
     supervisor: ActorRef<RelayMsg>,
     /// Shared by the successive actors of one webhook. See [`WebhookState::turn`].
     turn: Arc<Mutex<()>>,
+    sent: SentLog,
 }
 
 impl WebhookArgs {
@@ -74,6 +80,8 @@ struct WebhookState {
     turn: Option<Arc<OwnedMutexGuard<()>>>,
     builder: Arc<RequestBuilder>,
     barrier: bool,
+    /// Whether the next read is the first of its epoch.
+    is_first_read: bool,
     /// Cancelled to withdraw the requests that wait for their turn at a shared endpoint, which dropping does too.
     waiting: Option<(CancellationToken, DropGuard)>,
     /// Empty between messages, and kept to reuse its allocation.
@@ -100,6 +108,7 @@ impl Actor for Webhook {
         Ok(WebhookState {
             builder: request_builder(args.machine.settings(), &args.shared),
             barrier: args.shared.settings.barrier,
+            is_first_read: true,
             args,
             myself,
             started_at,
@@ -142,6 +151,7 @@ impl WebhookState {
         if self.args.machine.withdraws_requests(&input) {
             self.waiting = None;
         }
+        self.is_first_read |= matches!(input, WebhookInput::Reassign(_));
         match &input {
             // A tenant that has only waited for its turn must not be treated as one that is stuck.
             WebhookInput::Withdrawn(seq) if !self.args.machine.is_retry(*seq) => {
@@ -170,8 +180,14 @@ impl WebhookState {
         let name = &self.args.machine.settings().name;
         match effect {
             WebhookEffect::Read(job) => {
-                let read = read(context.clone(), job, self.builder.clone(), self.barrier);
-                self.spawn_input(async move { WebhookInput::Read(read.await) });
+                let broker = self.args.shared.broker.clone().filter(|_| self.is_first_read);
+                self.is_first_read = false;
+                let comparison = await_comparison(context.clone(), broker);
+                let read = read(context.clone(), job, self.builder.clone(), self.barrier, self.args.sent.clone());
+                self.spawn_input(async move {
+                    comparison.await;
+                    WebhookInput::Read(read.await)
+                });
             }
             WebhookEffect::Write(job) => {
                 let writer = context.writer.clone();
@@ -296,14 +312,33 @@ async fn build_and_post(
     endpoint.post(request, now).await
 }
 
+/// Waits until a restored database has been compared with the stream, which shows the versions that must not be sent
+/// again. A webhook does not depend on the stream, so an outage or [`COMPARISON_WAIT`] ends the wait.
+async fn await_comparison(context: DatabaseContext, broker: Option<Arc<dyn Broker>>) {
+    let Some(broker) = broker else { return };
+    // The read that follows reports an error.
+    if !context.store.read(reconcile::is_unreconciled_backup).await.unwrap_or(false) {
+        return;
+    }
+    let has_ended = |state: &ConnectionState| match state {
+        ConnectionState::Up { .. } => true,
+        ConnectionState::Down { .. } => !state.is_connecting(),
+        ConnectionState::Unusable { .. } => false,
+    };
+    let mut connection = broker.connection_state();
+    let _ = tokio::time::timeout(COMPARISON_WAIT, connection.wait_for(has_ended)).await;
+}
+
 /// Runs a read and prepares the requests for its events. With `barrier`, their commits are on disk afterwards.
 async fn read(
     context: DatabaseContext,
     job: ReadJob,
     builder: Arc<RequestBuilder>,
     barrier: bool,
+    sent: SentLog,
 ) -> Result<Fenced<Box<ReadOutput>>> {
     let job_store = context.store.clone();
+    let clock = context.clock.clone();
     let found = screen::read(&context, move |conn| {
         if job.new_after.is_some() {
             job_store.writes().begin_read();
@@ -311,6 +346,11 @@ async fn read(
         let found = job.run(conn)?;
         if barrier && matches!(&found, Fenced::Applied(output) if output.has_events()) {
             job_store.sync_wal()?;
+        }
+        if let Fenced::Applied(output) = &found
+            && let Some(last) = output.new.last()
+        {
+            sent.advance(SentEvent::new(last.seq, &last.event_id, clock.now()));
         }
         Ok(found)
     });

@@ -3,6 +3,7 @@
 mod checkpoints;
 mod file_systems;
 mod schemas;
+mod versions;
 
 use std::path::{Path, PathBuf};
 

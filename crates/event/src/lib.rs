@@ -111,6 +111,8 @@ pub struct PendingEvent {
     pub oversize: Option<u64>,
     /// A column other than the payload whose text is not valid UTF-8. Its field here has replacement characters.
     pub invalid_utf8: Option<&'static str>,
+    /// Set if the event must not be sent, because receivers saw this version of its aggregate before a restore.
+    pub version_floor: Option<i64>,
     /// `headers_json`, a JSON object of string values.
     pub headers_json: Option<String>,
     /// `created_at` as stored.

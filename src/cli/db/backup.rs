@@ -82,17 +82,20 @@ pub(super) fn restore(context: &Context, copy: &Path) -> Result<Restored, CliErr
     }
     let progress = Progress::spinner(context, "restore");
     progress.set_message("copying".into());
-    let candidate = PreparedRestore::prepare(path, copy)?;
+    let mut candidate = PreparedRestore::prepare(path, copy)?;
     let events = candidate.events;
-    let notes = candidate.notes.clone();
     let source = tenant.map_or(Ok(RestoredSource::Known), |name| identity::keep_source(name, path, &candidate.file))?;
+    let published_source = direct::read(&candidate.file, |conn| context.source(conn))?;
+    candidate.skip_sent_events(&published_source, &context::actor())?;
     let has_published = !matches!(source, RestoredSource::Unused);
     let has_broker = || context.broker_setting().resolve(&[path, &candidate.file]) == BrokerUse::Used;
     let comparison = (has_published && has_broker()).then(|| {
         progress.set_message("comparing with the stream".into());
-        compare_with_stream(context, &candidate)
+        compare_with_stream(context, &candidate, &published_source)
     });
     let comparison = comparison.transpose()?;
+    let mut notes = candidate.notes.clone();
+    notes.extend(candidate.version_advice()?);
     let kept = candidate.install(context::now())?;
     Ok(Restored {
         path: path.display().to_string(),
@@ -126,11 +129,10 @@ fn daemon_pid(context: &Context) -> Option<u32> {
 }
 
 /// Reconciles a restored file with the stream, and describes the result.
-fn compare_with_stream(context: &Context, candidate: &PreparedRestore) -> Result<String, CliError> {
+fn compare_with_stream(context: &Context, candidate: &PreparedRestore, source: &str) -> Result<String, CliError> {
     let file = &candidate.file;
-    let source = direct::read(file, |conn| context.source(conn))?;
     let compared =
-        verify::runtime()?.block_on(restore_check::compare_file(context.config(), file, &source, &context::actor()));
+        verify::runtime()?.block_on(restore_check::compare_file(context.config(), file, source, &context::actor()));
     Ok(match compared {
         Ok(None) if candidate.is_merged => "the stream has no later events than the restored file".into(),
         Ok(None) if candidate.has_later_events => {
@@ -139,7 +141,7 @@ fn compare_with_stream(context: &Context, candidate: &PreparedRestore) -> Result
                 .into()
         }
         Ok(None) => "nothing was published since the backup was made".into(),
-        Ok(Some(lost)) => format!("{lost}; new events continue with higher versions"),
+        Ok(Some(lost)) => format!("{lost}; outboxd assigns higher versions from now on"),
         Err(reason) => {
             format!(
                 "not yet compared with the stream ({reason}); the daemon compares the file with the stream before it \

@@ -16,6 +16,7 @@ use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_relay::webhook::state_machine::{WebhookInput, WebhookStateMachine};
 use outboxd_relay::webhook::store::renames::is_same_receiver;
 use outboxd_store::schema::migration_tools;
+use outboxd_store::sqlite::lock_file::sent::SentLog;
 
 /// The webhook actors of one relay.
 #[derive(Default)]
@@ -26,6 +27,7 @@ pub(in crate::relay) struct WebhookActors {
     retired: Vec<ActorRef<WebhookMsg>>,
     /// By the name of the webhook.
     turns: BTreeMap<String, Turn>,
+    sent: SentLog,
 }
 
 /// The lock that a webhook's actors and tasks hold in turn, with the latest settings of that webhook.
@@ -35,6 +37,10 @@ struct Turn {
 }
 
 impl WebhookActors {
+    pub(in crate::relay) fn new(sent: SentLog) -> Self {
+        Self { sent, ..Self::default() }
+    }
+
     pub(in crate::relay) async fn perform(
         &mut self,
         command: WebhookCommand,
@@ -58,7 +64,8 @@ impl WebhookActors {
                     live.retry_after = None;
                 });
                 let machine = WebhookStateMachine::new(assignment);
-                let args = WebhookArgs { machine, shared: args.clone(), supervisor: supervisor.clone(), turn };
+                let sent = self.sent.clone();
+                let args = WebhookArgs { machine, shared: args.clone(), supervisor: supervisor.clone(), turn, sent };
                 self.running.insert(name, Webhook::spawn_linked(None, Webhook, args, supervisor.get_cell()).await?.0);
             }
             WebhookCommand::Reconfigure(settings) => {

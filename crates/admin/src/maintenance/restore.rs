@@ -11,7 +11,9 @@
 mod append;
 mod copies;
 mod later_events;
+mod lost_versions;
 mod merge;
+mod row_ids;
 mod salvage;
 mod webhooks;
 
@@ -28,11 +30,13 @@ use crate::erase;
 use later_events::LaterEvents;
 use outboxd_capture::external::emit;
 use outboxd_core::maintenance::{backup, direct, upgrade};
+use outboxd_event::wire::validation::advance_versions_sql;
 use outboxd_event::{Millis, time};
-use outboxd_store::outbox::{origin, pause};
+use outboxd_store::outbox::{floors, generated_source, generation, origin, pause};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::lock_file::LeaderLock;
+use outboxd_store::sqlite::lock_file::sent::SentLog;
 use outboxd_store::sqlite::locks::LockInspector;
 use outboxd_store::sqlite::orphaned_wal;
 
@@ -95,8 +99,9 @@ impl PreparedRestore {
             );
         }
         let source = origin::source(&opened.conn)?;
-        let is_same = |other: String| outboxd_store::outbox::generated_source::is_same_database(&other, &source);
+        let is_same = |other: String| generated_source::is_same_database(&other, &source);
         let of_same_source = replaced.as_ref().filter(|conn| origin::source(conn).is_ok_and(is_same));
+        let backup_end = generation::highest_seq(&opened.conn)?;
         // Each step advances version counters, which hides from the later ones what it has accounted for.
         let erasures = match of_same_source {
             Some(replaced) => direct::write(&candidate.file, |tx| erase::restore::prepare(tx, replaced))?,
@@ -111,6 +116,10 @@ impl PreparedRestore {
             }
             candidate.notes.extend(webhooks::prepare(&candidate.file, replaced.as_ref())?);
         }
+        if let Some(replaced) = of_same_source {
+            candidate.notes.extend(lost_versions::prepare(&candidate.file, replaced, backup_end)?);
+        }
+        candidate.notes.extend(row_ids::prepare(&candidate.file, replaced.as_ref(), backup_end)?);
         candidate.notes.extend(erasures);
         if orphaned_wal::has_frames(&candidate.database) && !candidate.database.exists() {
             let kept = sidecar(&candidate.database, ".replaced-TIME-wal");
@@ -120,6 +129,27 @@ impl PreparedRestore {
                 .push(format!("the WAL of the missing database is set aside as {}; {advice}", kept.display()));
         }
         Ok(candidate)
+    }
+
+    /// Skips the events that only the lock file shows to have been sent under `source`, as when the database is lost.
+    pub fn skip_sent_events(&mut self, source: &str, actor: &str) -> Result<()> {
+        let Some(sent) = SentLog::default().open(&self.database, Some(&self.lock), source) else { return Ok(()) };
+        self.notes.retain(|note| !note.ends_with(webhooks::MAY_REUSE_VERSIONS));
+        self.notes.extend(lost_versions::skip_sent(&self.file, sent, actor)?);
+        Ok(())
+    }
+
+    /// Says how to advance the application's own versions, for each aggregate type that may have lost some. Call it
+    /// after the comparison with the stream.
+    pub fn version_advice(&self) -> Result<Vec<String>> {
+        let advise = |aggregate_type: &String| {
+            format!(
+                "if the application assigns the versions of {aggregate_type} itself, advance them before you start it, \
+                 or the events that reuse a version fail: {}",
+                advance_versions_sql(aggregate_type)
+            )
+        };
+        Ok(direct::read(&self.file, floors::types_with_own_versions)?.iter().map(advise).collect())
     }
 
     /// Replaces the database. Returns the path where the previous file is kept, if there was one.

@@ -19,6 +19,22 @@ pub enum InvalidEvent {
          `outboxd events discard`, or correct payload_json and run `outboxd events retry`"
     )]
     PayloadNotUtf8(usize),
+    #[error(
+        "receivers saw version {floor} before the database was restored, so they may ignore version {version}; send it \
+         anyway with `outboxd events retry`, or advance the application's versions, run `outboxd events discard` and \
+         write the change again; to advance them: {}",
+        advance_versions_sql(.aggregate_type)
+    )]
+    VersionReused { aggregate_type: String, version: i64, floor: i64 },
+}
+
+/// Returns the statement with which an application copies the version counters to its own table after a restore.
+pub fn advance_versions_sql(aggregate_type: &str) -> String {
+    format!(
+        "UPDATE your_table AS t SET version = v.version FROM outboxd_versions AS v \
+         WHERE v.aggregate_type = '{}' AND v.aggregate_id = t.id AND v.version > t.version",
+        aggregate_type.replace('\'', "''")
+    )
 }
 
 /// Checks the columns that every destination needs.
@@ -30,6 +46,10 @@ pub fn check_columns(event: &PendingEvent) -> Result<(), InvalidEvent> {
     }
     if let Some(column) = event.invalid_utf8 {
         return Err(InvalidEvent::TextNotUtf8(column));
+    }
+    if let Some(floor) = event.version_floor {
+        let aggregate_type = event.key.kind.to_string();
+        return Err(InvalidEvent::VersionReused { aggregate_type, version: event.aggregate_version, floor });
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use outboxd_event::envelope::Envelope;
 use outboxd_event::{Millis, limits, time};
+use outboxd_store::outbox::version_base;
 use outboxd_store::schema;
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::statements::CachedStatements;
@@ -66,7 +67,8 @@ fn read(conn: &Connection, id: &str) -> Result<Option<Asset>> {
 /// Creates an asset and its `asset.created` event. The version is 1, unless an asset with this id has existed before,
 /// in which case it continues from there.
 pub fn create(tx: &Transaction<'_>, id: &str, name: &str, material: &str, now: Millis) -> Result<AssetWrite> {
-    const SQL: &str = "INSERT INTO assets (asset_id, name, material, version, updated_at) VALUES (?1, ?2, ?3, 1 + max(
+    const SQL: &str =
+        "INSERT INTO assets (asset_id, name, material, version, updated_at) VALUES (?1, ?2, ?3, 1 + max(?7,
         coalesce((SELECT version FROM outboxd_versions
             WHERE aggregate_type = 'asset' AND aggregate_id = ?1 AND version < ?6), 0),
         coalesce((SELECT max(aggregate_version) FROM outbox_events
@@ -76,7 +78,9 @@ pub fn create(tx: &Transaction<'_>, id: &str, name: &str, material: &str, now: M
     if let Some(existing) = read(tx, id)? {
         return Ok(AssetWrite::Conflict { current: existing.version });
     }
-    let values = (id, name, material, time::format_stored(now), limits::MAX_FOLLOWED_VERSION, limits::MAX_VERSION);
+    let base = version_base::read(tx)?;
+    let values =
+        (id, name, material, time::format_stored(now), limits::MAX_FOLLOWED_VERSION, limits::MAX_VERSION, base);
     tx.execute_cached(SQL, values).step("create an asset")?;
     write_event(tx, id, "asset.created", now)
 }

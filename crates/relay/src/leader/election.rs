@@ -407,7 +407,7 @@ impl LeaderElection {
         match (&self.role, handover) {
             (
                 &Role::TakingOver(claim),
-                Some(Leadership { epoch, outbox: outbox_generation, templates, webhooks, may_overlap }),
+                Some(Leadership { epoch, outbox: outbox_generation, templates, webhooks, may_overlap, .. }),
             ) => {
                 let used = templates.iter().filter_map(|template| SubjectTemplate::parse(template).ok());
                 Arc::make_mut(&mut self.settings).add_previous_templates(used);
@@ -668,6 +668,7 @@ mod tests {
                         templates: Vec::new(),
                         webhooks: registered(settings),
                         may_overlap: false,
+                        recovery: None,
                     };
                     (text, LeaderInput::TakeoverFinished(self.epoch.map(taken)))
                 }

@@ -10,6 +10,7 @@ use crate::leader::store::{self, LeadershipClaim};
 use crate::publisher::settings::RelaySettings;
 use outboxd_event::Millis;
 use outboxd_store::outbox::lease::{self, Epoch, Fenced};
+use outboxd_store::outbox::rollback::History;
 use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::Result;
 
@@ -34,8 +35,15 @@ impl LeaderJob {
     /// Runs the job and returns the election's next input.
     ///
     /// `now` and `system_time` are the time of the transaction on the monotonic and the system clock. `random` must be
-    /// drawn anew for each job.
-    pub fn run(&self, tx: &Transaction<'_>, now: Instant, system_time: Millis, random: u32) -> Result<LeaderInput> {
+    /// drawn anew for each job. Only a takeover uses `history`.
+    pub fn run(
+        &self,
+        tx: &Transaction<'_>,
+        history: History,
+        now: Instant,
+        system_time: Millis,
+        random: u32,
+    ) -> Result<LeaderInput> {
         Ok(match *self {
             LeaderJob::StandbyHeartbeat => {
                 meta::STANDBY_HEARTBEAT.set(tx, system_time).map(|()| LeaderInput::StandbyHeartbeatWritten)?
@@ -44,7 +52,7 @@ impl LeaderJob {
                 meta::LEADER_HEARTBEAT.set(tx, system_time).map(|()| LeaderInput::LeaderHeartbeatWritten)?
             }
             LeaderJob::TakeOver(claim, ref settings) => {
-                LeaderInput::TakeoverFinished(store::take_over(tx, claim, settings, now, system_time, random)?)
+                LeaderInput::TakeoverFinished(store::take_over(tx, claim, settings, history, now, system_time, random)?)
             }
             LeaderJob::RegisterWebhooks(epoch, _) if !lease::is_current_epoch(tx, epoch)? => LeaderInput::Fenced(epoch),
             LeaderJob::RegisterWebhooks(epoch, ref settings) => {

@@ -16,8 +16,9 @@ use outboxd_event::Millis;
 use outboxd_store::outbox::destinations::{self, Destination};
 use outboxd_store::outbox::generation::OutboxGeneration;
 use outboxd_store::outbox::lease::{self, Epoch, Fenced};
+use outboxd_store::outbox::rollback::{self, History, Recovery};
 use outboxd_store::outbox::rows::{self, ModifiedAggregate};
-use outboxd_store::outbox::{private_stream, stream_gaps, subjects};
+use outboxd_store::outbox::{private_stream, stream_gaps, subjects, version_base};
 use outboxd_store::schema::{self, meta};
 use outboxd_store::sqlite::error::Result;
 
@@ -70,6 +71,8 @@ pub struct Leadership {
     pub webhooks: RegisteredWebhooks,
     /// The previous leader may still be running, because the lock file does not prove that it has stopped.
     pub may_overlap: bool,
+    /// Set if the lock file has shown that the database lacks events that were sent.
+    pub recovery: Option<Recovery>,
 }
 
 /// The webhooks that the database has recorded as configured.
@@ -98,6 +101,7 @@ pub(crate) fn take_over(
     tx: &Transaction<'_>,
     claim: LeadershipClaim,
     settings: &RelaySettings,
+    history: History,
     now: Instant,
     wall: Millis,
     random: u32,
@@ -114,17 +118,21 @@ pub(crate) fn take_over(
     }
     schema::ensure_meta(tx, &settings.source)?;
     let lost = if let LeadershipClaim::Reclaim(lost) = claim { lost } else { 0 };
+    let last_epoch = lease::current_epoch(tx)?.unwrap_or(0).max(lost);
+    let rollback = rollback::notice(tx, history, settings.has_stream)?;
     // `lease::take_over` adds one.
-    meta::EPOCH.set(tx, next_epoch(lease::current_epoch(tx)?.unwrap_or(0).max(lost), wall, random) - 1)?;
+    meta::EPOCH.set(tx, next_epoch(last_epoch, wall, random) - 1)?;
     meta::LEADER_HEARTBEAT.set(tx, wall)?;
     // The new leader reads everything from the start.
     rows::clear_modified(tx, i64::MAX)?;
     let epoch = lease::take_over(tx, crashed)?;
     let templates = record_destination(tx, settings)?;
-    // This may change the schema, so it precedes the read of the generation.
+    // These steps may change the schema, so they precede the read of the generation.
     let webhooks = register_webhooks(tx, settings)?;
+    let recovery = rollback.map(|rollback| rollback.recover(tx, settings.has_stream)).transpose()?;
+    version_base::install_triggers(tx)?;
     let may_overlap = record_claim(tx, claim)?;
-    Ok(Some(Leadership { epoch, outbox: OutboxGeneration::read(tx)?, templates, webhooks, may_overlap }))
+    Ok(Some(Leadership { epoch, outbox: OutboxGeneration::read(tx)?, templates, webhooks, may_overlap, recovery }))
 }
 
 /// Records whether the new leader lacks the lock file, and returns whether it or its predecessor took over without it.
@@ -182,8 +190,9 @@ mod tests {
         let now = Instant::now();
         let settings = test_settings("events.{event}");
         let ms = Duration::from_millis(1);
-        let take_at =
-            |claim, wall, random| take_over(&tx, claim, &settings, now, wall, random).unwrap().map(|t| t.epoch);
+        let take_at = |claim, wall, random| {
+            take_over(&tx, claim, &settings, History::default(), now, wall, random).unwrap().map(|t| t.epoch)
+        };
         let take = |claim| take_at(claim, 7, 0);
         assert_eq!(take(LeadershipClaim::Lock { crashed: false }), Some(7_000_000));
         let silence = |last_heartbeat, until| LeadershipClaim::HeartbeatTimeout { last_heartbeat, silence: ms, until };
@@ -220,7 +229,16 @@ mod tests {
         let take_over_for = |stream: &str| {
             let tx = conn.unchecked_transaction().unwrap();
             let settings = RelaySettings { stream: stream.into(), ..test_settings("events.{event}") };
-            take_over(&tx, LeadershipClaim::Lock { crashed: false }, &settings, Instant::now(), 7, 0).unwrap();
+            take_over(
+                &tx,
+                LeadershipClaim::Lock { crashed: false },
+                &settings,
+                History::default(),
+                Instant::now(),
+                7,
+                0,
+            )
+            .unwrap();
             tx.commit().unwrap();
         };
         take_over_for("BEFORE");

@@ -16,10 +16,11 @@ use outboxd_store::outbox::lease::LeaseToken;
 use outboxd_store::outbox::lease::{
     self, Epoch, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, OpenRange, RecordRequest,
 };
-use outboxd_store::outbox::pause;
 use outboxd_store::outbox::rows::{self, HasEvents, ReadAhead, ReadScope, ReloadedAggregate, RowLookup};
 use outboxd_store::outbox::version_order::OrderCheck;
+use outboxd_store::outbox::{floors, pause, rollback};
 use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::lock_file::sent::SentEvent;
 
 /// Reads rows without leasing them. Runs on a read-only connection.
 #[derive(Clone, Debug)]
@@ -63,12 +64,10 @@ impl ReadJob {
             let requested = rows::read_rows(conn, &self.seqs, self.scope.bytes)?;
             let ahead = self.after.map(|after| rows::read_ahead(conn, self.scope, after)).transpose()?;
             let ahead = ahead.map(|ahead| ahead.check_order(conn, &self.order_check)).transpose()?;
-            Ok(Fenced::Applied(ReadOutput {
-                outbox_generation: OutboxGeneration::read(conn)?,
-                reloaded,
-                requested,
-                ahead,
-            }))
+            let mut output =
+                ReadOutput { outbox_generation: OutboxGeneration::read(conn)?, reloaded, requested, ahead };
+            floors::mark_stopped(conn, output.events())?;
+            Ok(Fenced::Applied(output))
         })
     }
 }
@@ -107,7 +106,7 @@ impl ReadAndLeaseJob {
     pub fn run(&self, tx: &Transaction<'_>) -> Result<Fenced<ReadAndLeaseOutput>> {
         self.outbox_generation.fence(tx, || {
             let outbox_generation = OutboxGeneration::read(tx)?;
-            let ahead = rows::read_ahead(tx, self.scope, self.after)?.check_order(tx, &OrderCheck::default())?;
+            let ahead = read_next_rows(tx, self.scope, self.after)?;
             let seqs: Vec<Seq> = sendable_events(&ahead, self.lease.now).map(|event| event.seq).collect();
             let future_seqs = if seqs.is_empty() && !self.expects_rows {
                 0..0
@@ -144,7 +143,7 @@ impl ReadUnderOpenLeaseJob {
             if !lease::is_current_epoch(conn, self.epoch)? {
                 return Ok(Fenced::Lost);
             }
-            let ahead = rows::read_ahead(conn, self.scope, self.after)?.check_order(conn, &OrderCheck::default())?;
+            let ahead = read_next_rows(conn, self.scope, self.after)?;
             let covered =
                 sendable_events(&ahead, self.now).filter(|event| self.open_range.contains(event.seq, event.created));
             let seqs = covered.map(|event| event.seq).collect();
@@ -158,6 +157,12 @@ impl ReadUnderOpenLeaseJob {
             }))
         })
     }
+}
+
+fn read_next_rows(conn: &Connection, scope: ReadScope, after: Seq) -> Result<ReadAhead> {
+    let mut ahead = rows::read_ahead(conn, scope, after)?.check_order(conn, &OrderCheck::default())?;
+    floors::mark_stopped(conn, ahead.rows.iter_mut().map(|row| &mut *row.event))?;
+    Ok(ahead)
 }
 
 /// Returns the events that can be sent immediately.
@@ -219,6 +224,12 @@ impl RecordResultsJob {
     /// Returns the number of rows changed.
     pub fn run(&self, tx: &Transaction<'_>) -> Result<Fenced<usize>> {
         self.outbox_generation.fence(tx, || lease::record_results(tx, &self.request))
+    }
+
+    /// Returns the last event that the job has marked as published, for the lock file.
+    pub fn last_published(&self, conn: &Connection) -> Result<Option<SentEvent>> {
+        let Some(seq) = self.request.published().max() else { return Ok(None) };
+        rollback::published_event(conn, seq, self.request.now)
     }
 }
 

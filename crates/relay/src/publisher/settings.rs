@@ -171,6 +171,7 @@ pub(crate) mod tests {
             payload: Bytes::new(),
             oversize: None,
             invalid_utf8: None,
+            version_floor: None,
             headers_json: None,
             created_at: "".into(),
             created: None,

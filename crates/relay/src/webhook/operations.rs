@@ -30,7 +30,7 @@ use outboxd_event::{Millis, time};
 use outboxd_store::outbox::operations::{self as stream, OperationResult};
 use outboxd_store::outbox::replay::WAS_ERASED;
 use outboxd_store::outbox::rows::StoredText;
-use outboxd_store::outbox::{audit, status};
+use outboxd_store::outbox::{audit, floors, status};
 use outboxd_store::schema::webhooks::{bump_revision, resumes};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::lock_file;
@@ -43,7 +43,8 @@ fn audit_verb(command: &str, webhook: Option<&str>) -> String {
     webhook.map_or_else(|| format!("events {command}"), |name| format!("events {command} --webhook {name}"))
 }
 
-/// Resets failed deliveries to pending, with no attempts counted, and makes those that wait for a retry due now.
+/// Resets failed deliveries to pending, with no attempts counted, and makes those that wait for a retry due now. An
+/// event that reuses a version is then sent as it is.
 pub fn retry(
     tx: &Transaction<'_>,
     actor: &str,
@@ -52,6 +53,9 @@ pub fn retry(
     now: Millis,
 ) -> Result<OperationResult> {
     let selection = select_retry(tx, webhook, ids)?;
+    for event in &selection.events {
+        floors::accept_reuse(tx, event.seq)?;
+    }
     if webhook.is_none() && store::is_summarizing(tx)? {
         for event in selection.events.iter().filter(|event| has_failed_elsewhere(event)) {
             status::retry(tx, &StoredText::event_id(tx, &event.id).step("set events to pending")?)?;

@@ -9,6 +9,7 @@ use crate::webhook::order;
 use crate::webhook::sweep::{self, SweepCursor};
 use crate::webhook::types::{Lane, Prepared};
 use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
+use outboxd_store::outbox::floors;
 use outboxd_store::outbox::generation::OutboxGeneration;
 use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::outbox::rows::{self, HasEvents};
@@ -210,6 +211,7 @@ impl ReadJob {
             if let Some(cursor) = self.sweep {
                 output.sweep = sweep::scan(conn, &self.fence.webhook, cursor, self.now, &mut output.outdated)?;
             }
+            floors::mark_stopped(conn, output.events())?;
             Ok(Fenced::Applied(output))
         })
     }

@@ -15,7 +15,7 @@ use crate::webhook::store::outcomes::{Changes, Entry};
 use crate::webhook::{order, store, summary, sweep};
 use outboxd_event::{AggregateKey, Millis, Seq};
 use outboxd_store::outbox::lease::Fenced;
-use outboxd_store::outbox::{audit, status};
+use outboxd_store::outbox::{audit, floors, status};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::statements::CachedStatements;
 
@@ -91,6 +91,8 @@ impl WriteJob {
                 return Ok(Fenced::Lost);
             }
             self.write_deliveries(tx)?;
+            let delivered = self.results.iter().filter(|result| result.outcome == DeliveryUpdate::Finished);
+            floors::end_passed(tx, delivered.map(|result| result.seq))?;
             if let Some(reason) = &self.pause {
                 store::set_pause(tx, webhook, Some(Millis::MAX), Some(reason))?;
                 audit::write(tx, "outboxd", "pause", &format!("webhook {webhook}"), reason)?;

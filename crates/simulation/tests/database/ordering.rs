@@ -146,6 +146,7 @@ impl Model {
             payload: Bytes::from_static(b"{}"),
             oversize: None,
             invalid_utf8: None,
+            version_floor: None,
             headers_json: None,
             created_at: "".into(),
             created: None,

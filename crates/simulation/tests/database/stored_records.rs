@@ -18,6 +18,7 @@ use outboxd_copy::handler::{divergence::Divergence, sweep::SWEEPS};
 use outboxd_inbox as inbox;
 use outboxd_relay::webhook;
 use outboxd_store::outbox::destinations::{self, DESTINATIONS, Destination};
+use outboxd_store::outbox::floors::FLOORS;
 use outboxd_store::outbox::{checked_stream::CHECKED_STREAM, lost_locations::LOST_LOCATIONS, stored_ids::STORED_IDS};
 use outboxd_store::schema;
 use outboxd_store::schema::meta::{self, ALL, Key};
@@ -38,6 +39,7 @@ checked_stream = {"created":"y","unconfirmed_until":0,"keeps_lost_events":true,"
 lost places 1 = {"event":7,"places":[{"stream_created":"x","stream_seq":3,"acked_at":9}],"last_ack":[3,9],"search":{"stream_created":"y","last_seq":0},"left_in":"y"}
 lost places 1 = {"event":7,"places":[],"last_ack":[3,9],"overtaken_in":"y"}
 stored id e1 = {"aggregate":7,"version":2,"stream":"EVENTS","stream_seq":3,"stored_at":9}
+version floor 7 = {"aggregate_type":"order","version":3,"backup_end":1,"is_counted":false}
 webhook_outcomes:crm: = {"position":0,"at":1798714789910}
 declared = {"seen":["jobs"],"skipped":[{"table":"jobs","reason":"why","named":false}],"refused":[],"has_pattern":true}
 declared = {"seen":[],"skipped":[],"refused":["a"],"held":{"b":"upgrade","c":{"undeclared":{"of":"d"}}},"skipped_before_upgrade":["a"],"checksums":{"a":7}}
@@ -96,6 +98,7 @@ fn decode(conn: &Connection, key: &str) -> Result<Value> {
         "checked_stream" => json(CHECKED_STREAM.get(conn)),
         "lost places 1" => json(LOST_LOCATIONS.of(1).get(conn)),
         "stored id e1" => json(STORED_IDS.of("e1").get(conn)),
+        "version floor 7" => json(FLOORS.of(7).get(conn)),
         "webhook_outcomes:crm:" => json(webhook::store::outcomes::added_key("crm").get(conn)),
         "declared" => json(SURVEY.get(conn)),
         "exclusion t" => json(EXCLUSIONS.of("t").get(conn)),

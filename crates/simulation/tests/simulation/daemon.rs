@@ -278,7 +278,13 @@ impl Simulator {
                 let leases = injected_bugs::save_leases(tx, bug)?;
                 // The daemon's index replaces the random number, so two daemons never collide. In reality they do once
                 // in a million.
-                let result = injected_bugs::corrupt_leader_job(&job, bug).run(tx, now, system_time, daemon as u32)?;
+                let result = injected_bugs::corrupt_leader_job(&job, bug).run(
+                    tx,
+                    Default::default(),
+                    now,
+                    system_time,
+                    daemon as u32,
+                )?;
                 if matches!(result, LeaderInput::TakeoverFinished(Some(_))) {
                     injected_bugs::blame_all_for_crash(tx, bug)?;
                     injected_bugs::restore_leases(tx, leases)?;

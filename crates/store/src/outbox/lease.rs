@@ -21,7 +21,7 @@ use std::ops::Range;
 
 use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 
-use crate::outbox::{pause, rows, status};
+use crate::outbox::{floors, pause, rows, status};
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::span;
@@ -125,6 +125,14 @@ pub struct RecordRequest {
     pub finished: Vec<LeaseToken>,
     /// Rows that are released although they may be stored in the stream.
     pub in_doubt: Vec<InDoubtRow>,
+}
+
+impl RecordRequest {
+    /// Returns the rows that the stream has acknowledged.
+    pub fn published(&self) -> impl Iterator<Item = Seq> {
+        let published = self.updates.iter().filter(|leased| matches!(leased.update, RowUpdate::Published { .. }));
+        published.map(|leased| leased.seq)
+    }
 }
 
 /// Returns the current leader's epoch, or `None` if our tables were emptied.
@@ -300,6 +308,7 @@ pub fn record_results(tx: &Transaction<'_>, request: &RecordRequest) -> Result<F
     if changed < request.updates.len() {
         check_ignored_updates(tx, request)?;
     }
+    floors::end_passed(tx, request.published())?;
     clear_in_doubt(tx, request)?;
     mark_in_doubt(tx, &request.in_doubt)?;
     for token in &request.finished {

@@ -15,12 +15,15 @@
 //! and [`only_copies`] the rows that retention must keep for that reason.
 //!
 //! [`generated_source`] and [`new_file`] keep a copy of a database apart from its original.
+//! [`rollback`] notices a restore from the lock file. [`floors`] and [`version_base`] keep a restored outbox from reusing
+//! versions.
 
 pub mod audit;
 pub mod checked_stream;
 pub mod commit_times;
 pub mod derived_ids;
 pub mod destinations;
+pub mod floors;
 pub mod generated_source;
 pub mod generation;
 pub mod insert;
@@ -37,6 +40,7 @@ pub mod provisional;
 pub mod reconcile;
 pub mod repeats;
 pub mod replay;
+pub mod rollback;
 pub mod rows;
 pub mod status;
 pub mod stored_ids;
@@ -45,5 +49,6 @@ pub mod stream_history;
 pub mod stream_use;
 pub mod subjects;
 pub mod submit;
+pub mod version_base;
 pub mod version_order;
 pub mod versions;

@@ -13,7 +13,7 @@ use rusqlite::{Connection, Row, Transaction};
 use serde::Serialize;
 
 use crate::outbox::rows::StoredText;
-use crate::outbox::{audit, lease, reconcile, status};
+use crate::outbox::{audit, floors, lease, reconcile, status};
 use crate::schema::webhooks;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
@@ -39,11 +39,16 @@ pub struct OperationResult<Id = String> {
     pub left: Vec<(Id, String)>,
 }
 
-/// Resets failed events to pending, due immediately and with no attempts counted.
+/// Resets failed events to pending, due immediately and with no attempts counted. An event that reuses a version is then
+/// sent as it is.
 pub fn retry(tx: &Transaction<'_>, actor: &str, ids: &[String]) -> Result<OperationResult> {
+    const SEQ: &str = "SELECT seq FROM outbox_events WHERE event_id = ?1";
+    const STEP: &str = "set events to pending";
     let changed = would_retry(tx, ids)?;
     for id in &changed.done {
-        status::retry(tx, &StoredText::event_id(tx, id).step("set events to pending")?)?;
+        let id = StoredText::event_id(tx, id).step(STEP)?;
+        floors::accept_reuse(tx, tx.fetch_one(SEQ, [&id], |row| row.get(0)).step(STEP)?)?;
+        status::retry(tx, &id)?;
     }
     write_audit(tx, actor, "events retry", &changed)?;
     Ok(changed)

@@ -6,7 +6,8 @@
 //!
 //! A [`Reconciliation`] scans the stream backwards until it finds an event at the sequence that the database has
 //! recorded for it. Newer messages that match no row are lost to the database. The counters are advanced past them, and
-//! events written since the restore get new versions before they are published.
+//! events written since the restore get new versions before they are published. Versions that the application assigns
+//! are not changed, because its later ones would collide with them. A [floor](floors) stops those events instead.
 //!
 //! # Invariants
 //!
@@ -20,9 +21,10 @@ use rusqlite::{Connection, Transaction};
 
 use crate::outbox::checked_stream::CheckedStream;
 use crate::outbox::commit_times::committed_at;
+use crate::outbox::floors::{self, EventVersion};
 use crate::outbox::lease::{self, Epoch};
 use crate::outbox::repeats::{self, Repeats};
-use crate::outbox::{audit, generation, stored_ids, version_order, versions};
+use crate::outbox::{audit, generation, rollback, stored_ids, version_order, versions};
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::schema::{self, ddl, meta};
 use crate::sqlite::error::{Result, Step};
@@ -45,12 +47,17 @@ const MAX_LISTED: usize = 5;
 /// The epoch is removed, so that a daemon that finds the backup in place of its database takes over again, even if the
 /// backup was made in its current epoch.
 pub fn mark_as_backup(conn: &Connection) -> Result<()> {
+    mark_as_backup_up_to(conn, generation::highest_seq(conn)?)
+}
+
+/// Like [`mark_as_backup`], for a database whose events after `end` may have been written since its restore.
+pub(super) fn mark_as_backup_up_to(conn: &Connection, end: Seq) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_meta (key, value)
-        SELECT ?1, coalesce((SELECT seq FROM sqlite_sequence WHERE name = 'outbox_events'), 0)
+        SELECT ?1, ?4
             || coalesce(' ' || (SELECT value FROM outboxd_meta WHERE key = ?2),
                 ' ' || (SELECT stream FROM outbox_events WHERE stream <> ?3 ORDER BY seq DESC LIMIT 1), '') WHERE TRUE
         ON CONFLICT (key) DO NOTHING";
-    conn.execute(SQL, [meta::BACKUP.name(), meta::STREAM.name(), SUMMARY_MARKER]).step("mark the backup")?;
+    conn.execute(SQL, (meta::BACKUP.name(), meta::STREAM.name(), SUMMARY_MARKER, end)).step("mark the backup")?;
     meta::EPOCH.delete(conn)?;
     // Backfills restart, because consumers may have seen later states of the rows than the backup has.
     meta::delete_prefix(conn, meta::BACKFILL_PREFIX)?;
@@ -163,7 +170,11 @@ pub struct Reconciliation {
     is_backup: bool,
     /// The highest `seq` assigned when the backup was made, or else when the reconciliation began.
     highest_seq: Seq,
-    /// For a backup, the scan stops at messages stored before this time.
+    /// See [`meta::FULL_SCAN_DUE`].
+    is_full_scan: bool,
+    /// The `seq` up to which the events were in the backup, once it is known.
+    backup_end: Option<Seq>,
+    /// For a backup or a full scan, the scan stops at messages stored before this time.
     since: Millis,
     /// The value of [`meta::RECONCILED_UP_TO`] when the reconciliation began.
     reconciled: (u64, Millis),
@@ -210,11 +221,20 @@ impl Reconciliation {
             Some(mark) => mark.split(' ').next().and_then(|seq| seq.parse().ok()).unwrap_or(0),
             None => generation::highest_seq(conn)?,
         };
-        let newest: Option<String> = conn.fetch_optional(NEWEST, [highest_seq], |r| r.get(0)).step(STEP)?;
+        let is_full_scan = meta::FULL_SCAN_DUE.exists(conn)?;
+        let backup_end = match copied {
+            Some(_) => Some(highest_seq),
+            None if is_full_scan => Some(rollback::settled_seq(conn)?),
+            None => None,
+        };
+        let last_known = backup_end.unwrap_or(highest_seq);
+        let newest: Option<String> = conn.fetch_optional(NEWEST, [last_known], |r| r.get(0)).step(STEP)?;
         Ok(Self {
             epoch,
             is_backup: copied.is_some(),
             highest_seq,
+            is_full_scan,
+            backup_end,
             since: newest.and_then(|at| time::parse(&at)).map_or(0, |at| at.saturating_sub(MAX_CLOCK_SKEW)),
             reconciled: reconciled_up_to(conn)?,
             pending_in_stream: Vec::new(),
@@ -238,6 +258,11 @@ impl Reconciliation {
         self.is_backup || self.into_lost.events > 0
     }
 
+    /// Returns whether the scan may end at a time limit, because nothing suggests a restore.
+    pub fn may_stop_early(&self) -> bool {
+        !self.is_needed() && !self.is_full_scan
+    }
+
     /// Returns the lost events, if there are any.
     pub fn into_lost(self) -> Option<LostEvents> {
         Some(self.into_lost).filter(|lost| lost.events > 0)
@@ -255,19 +280,23 @@ impl Reconciliation {
         let mut reached = page.is_last;
         let mut is_known = false;
         for event in &page.events {
-            reached |= self.is_backup && event.stored_at < self.since;
+            reached |= (self.is_backup || self.is_full_scan) && event.stored_at < self.since;
             self.newest = (self.newest.0.max(event.stream_seq), self.newest.1.max(event.stored_at));
             if self.former_stream.is_none() {
                 self.oldest = self.oldest.min(event.stream_seq);
             }
             match self.classify(tx, event)? {
                 EventMatch::SyncPoint => reached = true,
-                EventMatch::Pending(seq) => self.pending_in_stream.push((seq, event.stream_seq, event.subject.clone())),
+                EventMatch::Pending(seq) => {
+                    floors::record_repeat(tx, version_of(event))?;
+                    self.pending_in_stream.push((seq, event.stream_seq, event.subject.clone()));
+                }
                 EventMatch::Explained => is_known = true,
                 EventMatch::Lost => {
                     if !self.is_of_predecessor(tx, event)? {
                         meta::RESYNC_DUE.of(&event.key.kind).set(tx)?;
                     }
+                    self.set_floor(tx, event)?;
                     self.into_lost.add(tx, event)?;
                     if let Some(stream) = &self.stream_of_repeats {
                         stored_ids::record(tx, self.former_stream.as_ref().unwrap_or(stream), event)?;
@@ -298,7 +327,23 @@ impl Reconciliation {
         if self.done && self.is_needed() {
             self.finish(tx, &page.stream_created, actor)?;
         }
+        if self.done && self.is_full_scan {
+            meta::FULL_SCAN_DUE.delete(tx)?;
+        }
         Ok(self)
+    }
+
+    /// Sets a floor for a lost event, unless no application writes to this outbox or the outbox starts over.
+    fn set_floor(&mut self, tx: &Transaction<'_>, event: &StoredEvent) -> Result<()> {
+        let backup_end = self.backup_end.map_or_else(|| rollback::settled_seq(tx), Ok)?;
+        self.backup_end = Some(backup_end);
+        let is_external = self.stream_of_repeats.is_some();
+        // A test suite or a new installation counts from 1 on purpose. Only `db restore` knows better.
+        let starts_over = backup_end == 0 && self.epoch.is_some();
+        if is_external || starts_over {
+            return Ok(());
+        }
+        floors::record_lost(tx, tx, version_of(event), backup_end)
     }
 
     /// Returns whether a lost event is one of the outbox whose counters this one has taken over. No change is lost then.
@@ -341,14 +386,14 @@ impl Reconciliation {
         let behind = std::mem::take(&mut self.into_lost.stale_aggregates);
         let repeats = repeats::find_pending(tx)?;
         if !behind.is_empty() || !repeats.is_empty() {
-            // The trigger forbids changing pending events. Dropping it also changes the schema version, so a relay that
-            // has read them reloads them.
-            tx.execute_batch("DROP TRIGGER IF EXISTS outboxd_guard_update").step(STEP)?;
-            for (key, seen) in behind {
-                self.into_lost.renumbered += renumber(tx, &key, seen, (stream, self.oldest))?;
-            }
-            repeats::settle_stored(tx, &repeats)?;
-            tx.execute_batch(ddl::GUARD_UPDATE.sql).step(STEP)?;
+            without_update_guard(tx, || {
+                for (key, seen) in behind {
+                    if !floors::has_own_versions(tx, &key)? {
+                        self.into_lost.renumbered += renumber(tx, &key, seen, (stream, self.oldest))?;
+                    }
+                }
+                repeats::settle_stored(tx, &repeats)
+            })?;
         }
         if self.into_lost.events > 0 {
             advance_assets(tx)?;
@@ -367,6 +412,28 @@ impl Reconciliation {
         }
         Ok(())
     }
+}
+
+fn version_of(event: &StoredEvent) -> EventVersion<'_> {
+    EventVersion { aggregate: &event.key, event_id: &event.event_id, version: event.aggregate_version }
+}
+
+/// Runs `edit` without the trigger that forbids changing pending events. Dropping the trigger also changes the schema
+/// version, so a relay that has read the events reloads them.
+pub(super) fn without_update_guard(tx: &Transaction<'_>, edit: impl FnOnce() -> Result<()>) -> Result<()> {
+    tx.execute_batch("DROP TRIGGER IF EXISTS outboxd_guard_update").step(STEP)?;
+    edit()?;
+    tx.execute_batch(ddl::GUARD_UPDATE.sql).step(STEP)
+}
+
+/// Changes the version of an event, also in its envelope if there is one. The row is updated in place, because
+/// application rows may reference it.
+pub(super) fn set_version(tx: &Transaction<'_>, seq: Seq, from: i64, to: i64) -> Result<()> {
+    const SQL: &str = "UPDATE outbox_events SET aggregate_version = ?3,
+        payload_json = CASE WHEN NOT json_valid(CAST(payload_json AS TEXT)) THEN payload_json
+            WHEN json_extract(CAST(payload_json AS TEXT), '$.aggregate_version') = ?2
+            THEN json_set(CAST(payload_json AS TEXT), '$.aggregate_version', ?3) ELSE payload_json END WHERE seq = ?1";
+    tx.execute_cached(SQL, (seq, from, to)).map(drop).step(STEP)
 }
 
 /// Records that counters with this sum were taken over from another outbox. If a reconciliation has come first and has
@@ -429,11 +496,6 @@ fn renumber(tx: &Transaction<'_>, key: &AggregateKey, seen: i64, scanned: (&str,
             AND seq NOT IN (SELECT seq FROM outboxd_suspects
                 WHERE replay <> 0 OR subjects <> '' OR stream_created <> ?3 OR floor + 1 < ?4)
             AND json_valid(CAST(payload_json AS TEXT)) ORDER BY seq";
-    // Also updates the envelope, if there is one. The row is updated in place, because application rows may reference
-    // it.
-    const SET: &str = "UPDATE outbox_events SET aggregate_version = ?3,
-        payload_json = CASE WHEN json_extract(CAST(payload_json AS TEXT), '$.aggregate_version') = ?2
-            THEN json_set(CAST(payload_json AS TEXT), '$.aggregate_version', ?3) ELSE payload_json END WHERE seq = ?1";
     let waiting = (&*key.kind, &*key.id, scanned.0, sql_seq(scanned.1));
     let mut rows: Vec<(Seq, i64)> = tx.fetch_all(PENDING, waiting, |r| r.try_into()).step(STEP)?;
     let leased = lease::leased_rows(tx, Millis::MIN)?;
@@ -445,7 +507,7 @@ fn renumber(tx: &Transaction<'_>, key: &AggregateKey, seen: i64, scanned: (&str,
         let Ok(index) = rows.binary_search_by_key(&seq, |(seq, _)| *seq) else { continue };
         let (_, version) = rows[index];
         let next = versions::next_after_counter(tx, key)?;
-        tx.execute_cached(SET, (seq, version, next)).step(STEP)?;
+        set_version(tx, seq, version, next)?;
     }
     Ok(rows.len() as u64)
 }

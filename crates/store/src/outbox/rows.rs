@@ -478,6 +478,7 @@ fn read_pending_row(conn: &Connection, row: &Row<'_>, payloads: &mut PayloadBuff
         payload,
         oversize,
         invalid_utf8,
+        version_floor: None,
         headers_json,
         created_at: created_at.into(),
         created,

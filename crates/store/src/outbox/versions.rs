@@ -6,6 +6,8 @@
 use rusqlite::types::ToSql;
 use rusqlite::{CachedStatement, Connection, Transaction};
 
+use crate::outbox::version_base;
+use crate::schema::{self, meta};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
@@ -24,13 +26,14 @@ const SET: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, v
 /// Returns a database error.
 pub fn next(tx: &Connection, aggregate_type: &str, aggregate_id: &str) -> Result<i64> {
     const SQL: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version)
-        SELECT ?1, ?2, 1 + coalesce((SELECT max(aggregate_version) FROM outbox_events
-            WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?3), 0)
+        SELECT ?1, ?2, 1 + max(?5, coalesce((SELECT max(aggregate_version) FROM outbox_events
+            WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?3), 0))
         WHERE TRUE
         ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE
             SET version = 1 + max(excluded.version - 1, CASE WHEN version < ?4 THEN version ELSE 0 END)
         RETURNING version";
-    let bound = (aggregate_type, aggregate_id, limits::MAX_FOLLOWED_VERSION, limits::MAX_VERSION);
+    let base = version_base::read(tx)?;
+    let bound = (aggregate_type, aggregate_id, limits::MAX_FOLLOWED_VERSION, limits::MAX_VERSION, base);
     tx.fetch_one(SQL, bound, |r| r.get(0)).step("allocate an aggregate version")
 }
 
@@ -38,6 +41,8 @@ pub fn next(tx: &Connection, aggregate_type: &str, aggregate_id: &str) -> Result
 pub struct Allocator<'a> {
     last: CachedStatement<'a>,
     set: CachedStatement<'a>,
+    /// See [`version_base`].
+    base: i64,
 }
 
 impl<'a> Allocator<'a> {
@@ -46,7 +51,9 @@ impl<'a> Allocator<'a> {
             coalesce((SELECT version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND version < ?3), 0),
             coalesce((SELECT max(aggregate_version) FROM outbox_events
                 WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?4), 0))";
-        Ok(Self { last: tx.prepare_cached(LAST)?, set: tx.prepare_cached(SET)? })
+        const BASE: &str = "SELECT coalesce((SELECT CAST(value AS INTEGER) FROM outboxd_meta WHERE key = ?1), 0)";
+        let base = tx.fetch_one(BASE, [meta::VERSION_BASE.name()], |row| row.get(0))?;
+        Ok(Self { last: tx.prepare_cached(LAST)?, set: tx.prepare_cached(SET)?, base })
     }
 
     pub fn next(&mut self, aggregate_type: &str, id: &impl ToSql) -> rusqlite::Result<i64> {
@@ -59,7 +66,7 @@ impl<'a> Allocator<'a> {
     pub fn peek(&mut self, aggregate_type: &str, id: &impl ToSql) -> rusqlite::Result<i64> {
         let aggregate = (aggregate_type, id, limits::MAX_VERSION, limits::MAX_FOLLOWED_VERSION);
         let last: i64 = self.last.query_row(aggregate, |row| row.get(0))?;
-        Ok(last + 1)
+        Ok(last.max(self.base) + 1)
     }
 
     pub fn set(&mut self, aggregate_type: &str, id: &impl ToSql, version: i64) -> rusqlite::Result<()> {
@@ -69,10 +76,27 @@ impl<'a> Allocator<'a> {
 
 /// Allocates a version above the counter, however high that is. The aggregate must have a counter.
 pub(super) fn next_after_counter(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<i64> {
-    const SQL: &str = "UPDATE outboxd_versions SET version = 1 + max(version, coalesce((SELECT max(aggregate_version)
+    const SQL: &str =
+        "UPDATE outboxd_versions SET version = 1 + max(version, ?4, coalesce((SELECT max(aggregate_version)
             FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?3), 0))
         WHERE aggregate_type = ?1 AND aggregate_id = ?2 RETURNING version";
-    tx.fetch_one(SQL, (&*aggregate.kind, &*aggregate.id, limits::MAX_FOLLOWED_VERSION), |row| row.get(0)).step(STEP)
+    let bound = (&*aggregate.kind, &*aggregate.id, limits::MAX_FOLLOWED_VERSION, version_base::read(tx)?);
+    tx.fetch_one(SQL, bound, |row| row.get(0)).step(STEP)
+}
+
+/// Returns whether outboxd has assigned the aggregate's latest version, so that the next one follows the counter. A
+/// counter that a restore has `raised_to` that version proves nothing.
+pub(super) fn is_counted(conn: &Connection, aggregate: &AggregateKey, raised_to: Option<i64>) -> Result<bool> {
+    const FOLLOWS_COUNTER: &str = "SELECT 1 FROM outboxd_versions
+        WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND version IS NOT ?3 AND version =
+            (SELECT max(aggregate_version) FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2)";
+    const IS_ASSET: &str = "SELECT 1 FROM assets WHERE asset_id = ?1";
+    if conn.exists(FOLLOWS_COUNTER, (&*aggregate.kind, &*aggregate.id, raised_to)).step(READ)? {
+        return Ok(true);
+    }
+    // A restore advances the versions in the example's table.
+    let may_be_asset = &*aggregate.kind == "asset" && schema::has_assets(conn).unwrap_or(false);
+    Ok(may_be_asset && conn.exists(IS_ASSET, [&*aggregate.id]).step(READ)?)
 }
 
 /// Raises a counter to `version`. Returns whether it was lower, or did not exist.

@@ -677,6 +677,9 @@ END",
 /// The Debezium view and its triggers, in creation order.
 pub static DEBEZIUM: &[SchemaObject] = &[DEBEZIUM_VIEW, DEBEZIUM_INSERT, DEBEZIUM_DELETE];
 
+/// The triggers of the [version base](crate::outbox::version_base), which only a restore creates.
+pub(crate) const VERSION_BASE_TRIGGERS: [&str; 2] = ["outboxd_version_base_insert", "outboxd_version_base_update"];
+
 /// Triggers of the outbox and of its views.
 pub static TRIGGERS: &[SchemaObject] =
     &[GUARD_INSERT, GUARD_UPDATE, TIME_INSERT, TIME_UPDATE, TOUCH_UPDATE, TOUCH_DELETE, EMIT_ID, EMIT_INSERT];

@@ -76,6 +76,7 @@ pub fn is_ours(name: &str) -> bool {
     let on_demand = [&ddl::DEBEZIUM_INSERT, &ddl::DEBEZIUM_DELETE];
     name.starts_with(crate::schema::captures::CAPTURE_TRIGGER_PREFIX)
         || ddl::OPTIONAL_TABLES.contains(&name)
+        || ddl::VERSION_BASE_TRIGGERS.contains(&name)
         || ddl::objects().chain(on_demand).chain(webhooks::OBJECTS).any(|o| o.name == name)
 }
 

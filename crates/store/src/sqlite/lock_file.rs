@@ -3,10 +3,13 @@
 //! The leader holds an `flock` on the file for as long as it lives, so its death is detected immediately. The database
 //! file itself is never locked here, because its POSIX locks belong to SQLite.
 
+pub mod sent;
+
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rusqlite::Connection;
 use rustix::fs::{FlockOperation, OFlags};
@@ -18,7 +21,9 @@ use crate::sqlite::permissions;
 /// The leader's lock, released on drop.
 #[derive(Debug)]
 pub struct LeaderLock {
-    file: File,
+    file: Arc<File>,
+    /// Whether no leader had recorded a source before the lock was acquired.
+    pub is_new: bool,
     /// Whether the previous leader left no clean-shutdown marker, because of a crash, a kill or a power failure.
     pub previous_crashed: bool,
 }
@@ -65,7 +70,8 @@ impl LeaderLock {
                     // goes uncounted, which is no reason not to lead.
                     let _ = file.write_all_at(&[0; CLEAN_SHUTDOWN.len()], 0);
                 }
-                Ok(Some(Self { file, previous_crashed }))
+                let is_new = last_source(database).is_none();
+                Ok(Some(Self { file: Arc::new(file), is_new, previous_crashed }))
             }
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
             Err(e) => Err(unsuitable("the lock file cannot be locked", &e)),

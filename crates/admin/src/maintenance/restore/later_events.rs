@@ -81,7 +81,7 @@ impl LaterEvents {
 }
 
 /// Returns `None` for an error that the replaced database may have caused, which must not prevent its replacement.
-fn unless_unusable<T>(result: Result<T>) -> Result<Option<T>> {
+pub(super) fn unless_unusable<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error @ StoreError::Full(_)) => Err(error),
         result => Ok(result.ok()),

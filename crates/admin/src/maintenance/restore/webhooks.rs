@@ -23,6 +23,10 @@ use outboxd_store::sqlite::error::{Result, Step, chain};
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::suggest;
 
+/// Ends the note for a restore without the later counters. The note is withdrawn if the lock file shows what was sent.
+pub(super) const MAY_REUSE_VERSIONS: &str =
+    "new events may reuse versions that webhooks have received since the backup was made";
+
 /// What the daemon of a database has last registered.
 struct Registration {
     webhooks: Vec<StoredWebhook>,
@@ -63,14 +67,13 @@ pub(super) fn prepare(file: &Path, replaced: Option<&Connection>) -> Result<Vec<
     match advanced {
         Ok(0) => {}
         Ok(aggregates) => notes.push(format!(
-            "the previous file has later events of {}, which webhooks may have received; new events continue with \
-             higher versions",
+            "the previous file has later events of {}, which webhooks may have received; outboxd assigns higher \
+             versions from now on",
             count(aggregates, "aggregate")
         )),
-        Err(why) => notes.push(format!(
-            "no version counters were taken from the previous file ({why}); new events may reuse versions that \
-             webhooks have received since the backup was made"
-        )),
+        Err(why) => {
+            notes.push(format!("no version counters were taken from the previous file ({why}); {MAY_REUSE_VERSIONS}"))
+        }
     }
     Ok(notes)
 }

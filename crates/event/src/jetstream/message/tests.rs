@@ -21,6 +21,7 @@ fn event() -> PendingEvent {
         payload: Bytes::from_static(b" {\"b\":1, \"a\":1.50,\"b\":\"\xc3\xbc\"}\n"),
         oversize: None,
         invalid_utf8: None,
+        version_floor: None,
         headers_json: None,
         created_at: "2026-10-07 01:20:00.125".into(),
         created: None,

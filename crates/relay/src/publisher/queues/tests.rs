@@ -30,6 +30,7 @@ fn row(seq: Seq, crashes: u32, due_at: Option<Millis>) -> PendingEvent {
         refill: None,
         oversize: None,
         invalid_utf8: None,
+        version_floor: None,
     }
 }
 

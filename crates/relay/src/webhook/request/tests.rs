@@ -23,6 +23,7 @@ fn event() -> PendingEvent {
         payload: PAYLOAD.into(),
         oversize: None,
         invalid_utf8: None,
+        version_floor: None,
         headers_json: None,
         created_at: "2026-10-07 01:20:00.125".into(),
         created: None,

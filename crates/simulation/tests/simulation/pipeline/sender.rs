@@ -87,7 +87,7 @@ impl Simulator {
         let settings = Arc::new(Configuration::with_lease(LEASE).settings(STREAM));
         let job = LeaderJob::TakeOver(LeadershipClaim::Lock { crashed: true }, settings.clone());
         let now = self.system_time();
-        let result = self.outbox.write(|tx| job.run(tx, Instant::now(), now, 0));
+        let result = self.outbox.write(|tx| job.run(tx, Default::default(), Instant::now(), now, 0));
         let Ok(LeaderInput::TakeoverFinished(Some(leadership))) = result else { panic!("no takeover: {result:?}") };
         let epoch = leadership.epoch;
         let is_paused = is_paused(self.outbox.conn());

@@ -254,7 +254,7 @@ impl Simulator {
         let result = if self.now < self.faults.writes_fail_until {
             disk_full()
         } else {
-            self.database.write(|tx| job.run(tx, now, system_time, daemon as u32))
+            self.database.write(|tx| job.run(tx, Default::default(), now, system_time, daemon as u32))
         };
         if let Ok(LeaderInput::TakeoverFinished(Some(leadership))) = &result {
             self.log(|| format!("daemon {daemon} takes over, may overlap: {}", leadership.may_overlap));

@@ -115,6 +115,15 @@ keys! {
     pub(crate) STORED_ID: Family<Cache> = "stored id ";
     /// The time of the last [`STORED_ID`]. It has that family's prefix, and expires with it.
     pub(crate) STORED_IDS_AT: Key<Integer> = "stored id ";
+    /// By a hash of the aggregate: the highest version that receivers have seen, and that a restore has lost. Without
+    /// the record, no event is lost: the aggregate's events are sent as after an operator's retry.
+    pub(crate) VERSION_FLOOR: Family<Cache> = "version floor ";
+    /// By that hash, a space, and a hash of an event's id and version: receivers have seen the event.
+    pub(crate) SEEN_EVENT: Family<Flag> = "seen event ";
+    /// Every version that outboxd assigns is higher, because a restore has lost unknown versions.
+    pub(crate) VERSION_BASE: Key<Integer> = "version base";
+    /// The lock file cannot rule out a restore, so the next comparison with the stream has no time limit.
+    pub(crate) FULL_SCAN_DUE: Key<Flag> = "full scan due";
 
     // Webhooks. All keys start with `WEBHOOK_PREFIX`.
 
