@@ -312,12 +312,12 @@ async fn build_and_post(
     endpoint.post(request, now).await
 }
 
-/// Waits until a restored database has been compared with the stream, which shows the versions that must not be sent
-/// again. A webhook does not depend on the stream, so an outage or [`COMPARISON_WAIT`] ends the wait.
+/// Waits until a database that may be restored has been compared with the stream, which shows the versions that must not
+/// be sent again. A webhook does not depend on the stream, so an outage or [`COMPARISON_WAIT`] ends the wait.
 async fn await_comparison(context: DatabaseContext, broker: Option<Arc<dyn Broker>>) {
     let Some(broker) = broker else { return };
     // The read that follows reports an error.
-    if !context.store.read(reconcile::is_unreconciled_backup).await.unwrap_or(false) {
+    if !context.store.read(reconcile::may_be_restored).await.unwrap_or(false) {
         return;
     }
     let has_ended = |state: &ConnectionState| match state {

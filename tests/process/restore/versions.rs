@@ -44,6 +44,10 @@ fn received_version(receiver: &Receiver, event_id: &str) -> i64 {
     })
 }
 
+fn remove_lock_file(node: &Node) {
+    std::fs::remove_file(format!("{}.outboxd.lock", node.database().display())).expect("removed");
+}
+
 /// Runs the statement at the end of a message on the table `prices`.
 fn follow_advice(node: &Node, message: &str) {
     let advice = message.lines().find_map(|line| line.split_once("UPDATE your_table")).expect(message).1;
@@ -90,22 +94,28 @@ fn reused_version_fails_until_the_application_follows_the_advice() {
 
 #[test]
 fn version_that_is_reused_before_the_daemon_starts_fails_everywhere_until_it_is_retried() {
-    let world = World::new();
-    let mut node = world.node("shop");
-    let receiver = add_tls_webhook(&mut node, "billing", &Authority::new());
-    let backup = lose_two_prices(&mut node, &receiver);
-    restore_manually(&node, &backup);
-    change_price(&node, "reused", "pump");
-    change_price(&node, "innocent", "valve");
-    node.start().expect("daemon starts");
-    await_status_of(&node, "reused", "failed");
-    await_status_of(&node, "innocent", "published");
-    await_i64(&node, "SELECT count(*) FROM outboxd_webhook_deliveries WHERE state = 'failed'", 1..=1, TIMEOUT);
+    for is_new_machine in [false, true] {
+        let world = World::new();
+        let mut node = world.node("shop");
+        let receiver = add_tls_webhook(&mut node, "billing", &Authority::new());
+        let backup = lose_two_prices(&mut node, &receiver);
+        restore_manually(&node, &backup);
+        if is_new_machine {
+            remove_lock_file(&node);
+        }
+        change_price(&node, "reused", "pump");
+        change_price(&node, "innocent", "valve");
+        node.start().expect("daemon starts");
+        await_status_of(&node, "reused", "failed");
+        await_status_of(&node, "innocent", "published");
+        await_i64(&node, "SELECT count(*) FROM outboxd_webhook_deliveries WHERE state = 'failed'", 1..=1, TIMEOUT);
 
-    run(&node, "events retry reused");
-    change_price(&node, "next", "pump");
-    await_all_published(&node);
-    assert_eq!(["reused", "next"].map(|id| received_version(&receiver, id)), [2, 3]);
+        run(&node, "events retry reused");
+        run(&node, "events retry --webhook billing reused");
+        change_price(&node, "next", "pump");
+        await_all_published(&node);
+        assert_eq!(["reused", "next"].map(|id| received_version(&receiver, id)), [2, 3]);
+    }
 }
 
 #[test]
@@ -186,7 +196,7 @@ fn restart_after_retention_or_without_the_lock_file_is_no_restore() {
         node.stop(TIMEOUT).expect("stopped");
         match version {
             1 => execute(&node, "DELETE FROM outbox_events"),
-            _ => std::fs::remove_file(format!("{}.outboxd.lock", node.database().display())).expect("removed"),
+            _ => remove_lock_file(&node),
         }
     }
     assert!(!node.log().contains("restored or emptied"), "{}", node.log());

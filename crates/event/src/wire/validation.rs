@@ -21,8 +21,8 @@ pub enum InvalidEvent {
     PayloadNotUtf8(usize),
     #[error(
         "receivers saw version {floor} before the database was restored, so they may ignore version {version}; send it \
-         anyway with `outboxd events retry`, or advance the application's versions, run `outboxd events discard` and \
-         write the change again; to advance them: {}",
+         anyway with `outboxd events retry` (add `--webhook NAME` for a webhook), or advance the application's \
+         versions, run `outboxd events discard` and write the change again; to advance them: {}",
         advance_versions_sql(.aggregate_type)
     )]
     VersionReused { aggregate_type: String, version: i64, floor: i64 },

@@ -88,6 +88,11 @@ pub fn is_unreconciled_backup(conn: &Connection) -> Result<bool> {
     Ok(is_marked(conn)? && !meta::WEBHOOKS_ONLY.exists(conn)?)
 }
 
+/// Returns whether a comparison with the stream is due that may change or stop pending events.
+pub fn may_be_restored(conn: &Connection) -> Result<bool> {
+    Ok(is_unreconciled_backup(conn)? || meta::FULL_SCAN_DUE.exists(conn)?)
+}
+
 /// Returns whether the database has the mark of a backup.
 pub fn is_marked(conn: &Connection) -> Result<bool> {
     meta::BACKUP.exists(conn)

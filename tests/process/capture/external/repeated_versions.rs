@@ -60,6 +60,7 @@ fn versions_that_a_restore_takes_back_are_reported_until_the_remedy() {
     assert_eq!(shop.deliver_custom_event(), 2);
     for remedy in ["capture backfill outboxd_emit", "capture backfill --all"] {
         shop.stop_and_lose_outbox();
+        std::fs::remove_file(shop.node.dir().join("outboxd.db.outboxd.lock")).expect("remove the lock file");
         shop.run("db restore backup.db");
         shop.run("capture backfill --missed");
         assert!(shop.run(&format!("{remedy} --dry-run")).contains("outboxd_emit: would clear"));
@@ -81,6 +82,16 @@ fn versions_that_continue_from_the_replaced_file_are_not_reported() {
     shop.restore_outbox_and_start();
     assert_eq!(shop.deliver_custom_event(), 3);
     shop.await_receivers_ahead(&[]);
+}
+
+#[test]
+fn versions_continue_from_the_lock_file_of_a_lost_outbox() {
+    let mut shop = Shop::start_with_custom_events_alone();
+    shop.run("db backup backup.db");
+    assert_eq!(shop.deliver_custom_event(), 2);
+    shop.stop_and_lose_outbox();
+    shop.restore_outbox_and_start();
+    assert_eq!(shop.deliver_custom_event(), 3);
 }
 
 #[test]
