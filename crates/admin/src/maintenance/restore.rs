@@ -177,8 +177,7 @@ impl PreparedRestore {
             }
         }
         ensure_unused(database)?;
-        let digits: String = time::format_stored(now).chars().filter(char::is_ascii_digit).take(14).collect();
-        let kept = sidecar(database, &format!(".replaced-{digits}"));
+        let kept = path_for_replaced(database, now);
         swap_files(file, database, &kept)?;
         lock.copy_permissions(database);
         let kept = before.map(|_| kept);
@@ -191,6 +190,18 @@ impl PreparedRestore {
             ))
         })?;
         Ok(kept)
+    }
+}
+
+/// Names the replaced file after the time, or after the next free second if another restore has just used that name.
+fn path_for_replaced(database: &Path, mut at: Millis) -> PathBuf {
+    loop {
+        let digits: String = time::format_stored(at).chars().filter(char::is_ascii_digit).take(14).collect();
+        let path = sidecar(database, &format!(".replaced-{digits}"));
+        if !path.exists() {
+            return path;
+        }
+        at += 1_000;
     }
 }
 

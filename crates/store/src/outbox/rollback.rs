@@ -36,13 +36,13 @@ pub struct History {
 
 /// The evidence that a database lacks events that were sent from it.
 #[derive(Clone, Copy, Debug)]
-pub struct Rollback {
+pub struct LostTail {
     sent: SentEvent,
     /// See [`settled_seq`].
     settled: Seq,
 }
 
-/// What was done about a [`Rollback`].
+/// What was done about a [`LostTail`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recovery {
     /// The most versions that an aggregate can have lost, unless the stream will tell.
@@ -52,8 +52,8 @@ pub struct Recovery {
 }
 
 /// Begins a takeover's check of the lock file. Call it before the destination is recorded and the leases are revoked.
-pub fn notice(tx: &Transaction<'_>, history: History, has_stream: bool) -> Result<Option<Rollback>> {
-    let rollback = history.last_sent.map(|sent| Rollback::find(tx, sent)).transpose()?.flatten();
+pub fn notice(tx: &Transaction<'_>, history: History, has_stream: bool) -> Result<Option<LostTail>> {
+    let rollback = history.last_sent.map(|sent| LostTail::find(tx, sent)).transpose()?.flatten();
     match rollback {
         Some(rollback) if !rollback.starts_over() => reconcile::mark_as_backup_up_to(tx, rollback.settled)?,
         Some(_) if has_stream => meta::FULL_SCAN_DUE.set(tx)?,
@@ -63,7 +63,7 @@ pub fn notice(tx: &Transaction<'_>, history: History, has_stream: bool) -> Resul
     Ok(rollback)
 }
 
-impl Rollback {
+impl LostTail {
     pub fn find(conn: &Connection, sent: SentEvent) -> Result<Option<Self>> {
         let is_behind = match read_event_id(conn, sent.seq)? {
             Some(event_id) => !sent.has_id(&event_id),

@@ -38,6 +38,10 @@ impl Shop {
         }
     }
 
+    fn lose_lock_file(&self) {
+        std::fs::remove_file(self.node.dir().join("outboxd.db.outboxd.lock")).expect("remove the lock file");
+    }
+
     fn restore_outbox_and_start(&mut self) {
         self.run("db restore backup.db");
         self.node.start().expect("start daemon");
@@ -60,7 +64,7 @@ fn versions_that_a_restore_takes_back_are_reported_until_the_remedy() {
     assert_eq!(shop.deliver_custom_event(), 2);
     for remedy in ["capture backfill outboxd_emit", "capture backfill --all"] {
         shop.stop_and_lose_outbox();
-        std::fs::remove_file(shop.node.dir().join("outboxd.db.outboxd.lock")).expect("remove the lock file");
+        shop.lose_lock_file();
         shop.run("db restore backup.db");
         shop.run("capture backfill --missed");
         assert!(shop.run(&format!("{remedy} --dry-run")).contains("outboxd_emit: would clear"));
@@ -98,6 +102,7 @@ fn versions_continue_from_the_lock_file_of_a_lost_outbox() {
 fn versions_that_restart_in_a_new_outbox_are_reported_until_the_remedy() {
     let mut shop = Shop::start_with_custom_events_alone();
     shop.stop_and_lose_outbox();
+    shop.lose_lock_file();
     shop.node.start().expect("start daemon");
     assert_eq!(shop.deliver_custom_event(), 1);
     shop.await_receivers_ahead(&["outboxd_emit"]);

@@ -14,7 +14,7 @@ use outboxd_core::maintenance::direct;
 use outboxd_event::Seq;
 use outboxd_event::text::count;
 use outboxd_store::outbox::floors::{self, EventVersion};
-use outboxd_store::outbox::rollback::Rollback;
+use outboxd_store::outbox::rollback::LostTail;
 use outboxd_store::outbox::{reconcile, rows, version_base, versions};
 use outboxd_store::schema::{meta, webhooks};
 use outboxd_store::sqlite::error::{Result, Step};
@@ -48,7 +48,7 @@ pub(super) fn prepare(file: &Path, replaced: &Connection, backup_end: Seq) -> Re
 /// Skips the events up to `sent` if `file` still lacks them, and returns a note if their versions had to be estimated.
 pub(super) fn skip_sent(file: &Path, sent: SentEvent, actor: &str) -> Result<Option<String>> {
     let estimate = direct::write(file, |tx| {
-        let Some(rollback) = Rollback::find(tx, sent)? else { return Ok(None) };
+        let Some(rollback) = LostTail::find(tx, sent)? else { return Ok(None) };
         let has_stream = !meta::WEBHOOKS_ONLY.exists(tx)?;
         Ok(rollback.skip_lost(tx, has_stream, actor)?.estimate)
     })?;
