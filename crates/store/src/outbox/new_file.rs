@@ -167,8 +167,11 @@ pub fn begin(tx: &Transaction<'_>, usage: &Usage, now: Millis) -> Result<NewFile
 
 /// Records that the file is established.
 pub fn end(tx: &Transaction<'_>, usage: &Usage) -> Result<()> {
-    // If the lock file is unusable, the relay reports that, and the next start decides again.
-    let _ = generated_source::remember(&usage.path, &usage.source);
+    // A relay records the source at its takeover, which must first see that the lock file has no history.
+    if !usage.has_relay {
+        // If the lock file is unusable, the next start decides again.
+        let _ = generated_source::remember(&usage.path, &usage.source);
+    }
     meta::delete_prefix(tx, meta::INBOX_FIRST_UNKNOWN.prefix())?;
     NEW_FILE.delete(tx)
 }
