@@ -5,11 +5,16 @@
 
 use std::path::{Path, PathBuf};
 
+use rusqlite::Connection;
+
 use crate::config::generate::default_file;
 use crate::config::load::{self, LoadOptions};
 use crate::config::outline;
 use crate::config::parser::{ConfigParser, DATABASE_PATH};
 use crate::config::problem::{Location, Problems};
+use outboxd_capture::application_path;
+use outboxd_core::maintenance::direct;
+use outboxd_store::outbox::generation;
 use outboxd_store::sqlite::connection::FileIdentity;
 use outboxd_tenants::pattern::TenantPattern;
 
@@ -32,9 +37,12 @@ pub fn check_discovered_file(options: &LoadOptions) -> Result<(), Problems> {
     let configured =
         Databases::read(&path, &text, &LoadOptions { database: None, capture_from: None, ..options.clone() });
     let requested = Databases::read(&path, &text, options);
+    // In the inline setup, the outbox is the application's database.
+    let inline = || configured.outbox.clone().filter(|outbox| has_own_events(outbox));
+    let application = options.capture_from.as_ref().and_then(|_| configured.captured.clone().or_else(inline));
     let pairs = [
         ("--database", options.database.as_ref().and(configured.outbox), requested.outbox),
-        ("--capture-from", options.capture_from.as_ref().and(configured.captured), requested.captured),
+        ("--capture-from", application, requested.captured),
     ];
     for (flag, configured, requested) in pairs {
         let Some((configured, requested)) = configured.zip(requested) else { continue };
@@ -68,6 +76,12 @@ impl Databases {
         let has_outbox = reading.keys.locations.contains_key(&(DATABASE_PATH, 0)) || captured.is_some();
         Self { outbox: has_outbox.then_some(reading.config.database.path), captured }
     }
+}
+
+/// Returns whether the outbox has had events, and does not belong to an external capture.
+fn has_own_events(outbox: &Path) -> bool {
+    let read = |conn: &Connection| Ok(application_path(conn)?.is_none() && generation::highest_seq(conn)? > 0);
+    direct::read(outbox, read).unwrap_or(false)
 }
 
 /// Returns whether `configured` exists and has no file in common with `requested`. Each may be a pattern.

@@ -8,7 +8,8 @@ use crate::database::DatabaseContext;
 use crate::database::policy::WhenAlone;
 use crate::database::pool::Store;
 use crate::platform::CloseNotifier;
-use outboxd_store::sqlite::error::chain;
+use outboxd_store::sqlite::error::{Result, chain};
+use outboxd_store::sqlite::permissions;
 use outboxd_store::sqlite::wal::last_close::{LastClose, Sample, Step};
 
 /// The interval of the samples while no other process has the file open.
@@ -31,7 +32,7 @@ pub(crate) async fn run(context: DatabaseContext, must_poll: bool) {
     // A tenant has no inotify instance of its own, because a user may have only a few.
     let is_notified = !must_poll && context.shared_status.tenant().is_none();
     // The commit watcher reports that inotify is unavailable.
-    let closes = is_notified.then(|| CloseNotifier::new(store.path())).and_then(Result::ok);
+    let closes = is_notified.then(|| CloseNotifier::new(store.path())).and_then(std::io::Result::ok);
     let interval_while_shared = if closes.is_some() { FALLBACK_INTERVAL } else { policy.close_poll_interval };
     let mut decisions = LastClose::new(Instant::now());
     let mut interval = policy.close_poll_interval;
@@ -46,11 +47,18 @@ pub(crate) async fn run(context: DatabaseContext, must_poll: bool) {
             () = tokio::time::sleep(interval) => false,
         };
         let sample = take_sample(store, was_closed);
-        interval = if sample.is_shared { interval_while_shared } else { SAMPLE_INTERVAL };
-        let pause = match decisions.next(sample, Instant::now()) {
-            Some(step) => perform(&context, step).await,
-            None => MIN_PAUSE,
-        };
+        let steps = decisions.next(sample, Instant::now());
+        let stays_open = steps.contains(&Step::Close) && !may_close(&context);
+        interval = if sample.is_shared || stays_open { interval_while_shared } else { SAMPLE_INTERVAL };
+        let started = Instant::now();
+        let result = if sample.is_shared { Ok(()) } else { perform(store, steps, stays_open).await };
+        let mut pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+        if let Err(error) = result {
+            // The writer and the readers hit the same error and report it.
+            let tenant = context.shared_status.tenant();
+            tracing::debug!(tenant, error = %chain(&error), "cannot checkpoint the WAL");
+            pause = RETRY_DELAY;
+        }
         tokio::time::sleep(pause).await;
     }
 }
@@ -76,21 +84,24 @@ fn take_sample(store: &Store, was_closed: bool) -> Sample {
     }
 }
 
-/// Returns the pause before the next sample.
-async fn perform(context: &DatabaseContext, step: Step) -> Duration {
-    let started = Instant::now();
-    let result = match step {
-        Step::Checkpoint => context.store.complete_file().await,
-        Step::EmptyWal => context.store.empty_wal().await,
-        Step::Close if context.policy.when_alone != WhenAlone::Close => return SAMPLE_INTERVAL,
-        // Without space for a new WAL index, the file could not even be read again.
-        Step::Close if context.store.is_disk_nearly_full() => return RETRY_DELAY,
-        Step::Close => context.store.close_if_unused().await,
-    };
-    if let Err(error) = result {
-        // The writer and the readers hit the same error and report it.
-        tracing::debug!(tenant = context.shared_status.tenant(), error = %chain(&error), "cannot checkpoint the WAL");
-        return RETRY_DELAY;
+/// Returns whether the file can be used again after it has lost its WAL and WAL index to the application's last close.
+fn may_close(context: &DatabaseContext) -> bool {
+    let DatabaseContext { store, policy, .. } = context;
+    policy.when_alone == WhenAlone::Close
+        && !store.is_disk_nearly_full()
+        && permissions::new_sidecars_suit_all_users(store.path())
+}
+
+async fn perform(store: &Store, steps: &[Step], stays_open: bool) -> Result<()> {
+    // The application must not find the old WAL index beside a backup that was copied over the file.
+    store.ensure_not_replaced()?;
+    for step in steps {
+        match step {
+            Step::Checkpoint => store.complete_file().await?,
+            Step::EmptyWal => store.empty_wal().await?,
+            Step::Close if stays_open => {}
+            Step::Close => store.close_if_unused().await?,
+        }
     }
-    (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)
+    Ok(())
 }

@@ -171,6 +171,22 @@ fn discovered_file_is_refused_only_for_another_existing_database() {
 }
 
 #[test]
+fn discovered_file_of_an_inline_setup_is_refused_for_the_capture_of_another_database() {
+    let fixture = Fixture(tempfile::tempdir().unwrap());
+    let outbox = fixture.0.path().join("live.db");
+    outboxd_store::test_support::create_outbox(&outbox, "live").unwrap();
+    fixture.file("config.toml", "[database]\npath = 'live.db'");
+    let capture_from = Some(fixture.file("staging.db", ""));
+    let options = LoadOptions { capture_from, ..fixture.options(None, None, &["config.toml"]) };
+    assert!(config::check_discovered_file(&options).is_ok(), "an unused outbox may be meant for the capture");
+
+    let emit =
+        "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('o', '1', 'o.made', '{}')";
+    rusqlite::Connection::open(&outbox).unwrap().execute_batch(emit).unwrap();
+    assert!(config::check_discovered_file(&options).unwrap_err().to_string().contains("--capture-from names"));
+}
+
+#[test]
 fn only_the_first_existing_file_is_read() {
     let fixture = Fixture(tempfile::tempdir().unwrap());
     for name in ["flag", "variable", "etc", "here"] {

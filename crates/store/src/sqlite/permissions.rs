@@ -124,6 +124,21 @@ pub(crate) fn diagnose_foreign_sidecars(database: &Path) -> Option<String> {
     ))
 }
 
+/// Returns whether this process and the application can use each other's -wal and -shm files, whoever creates them.
+pub fn new_sidecars_suit_all_users(database: &Path) -> bool {
+    let (Ok(file), Ok(dir)) = (database.metadata(), parent_dir(database).metadata()) else { return false };
+    let inherits_group = dir.mode() & 0o2000 != 0 || platform::ALWAYS_INHERITS_GROUP;
+    let uid = rustix::process::geteuid().as_raw();
+    // As root, SQLite gives them to the owner of the database.
+    uid == 0 || mode_suits_all_users(file.mode(), inherits_group && dir.gid() == file.gid())
+}
+
+/// The files get the mode of the database. Only a database that is shared through its group also needs them in that group.
+fn mode_suits_all_users(mode: u32, keeps_group: bool) -> bool {
+    let is_shared_through_group = mode & 0o022 == 0o020;
+    keeps_group || !is_shared_through_group
+}
+
 /// Returns whether `path` exists on a file system that is mounted read-only for this process.
 pub fn is_mounted_read_only(path: &Path) -> bool {
     rustix::fs::statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
@@ -198,6 +213,13 @@ fn explain_denial(path: &Path, required: Access, action: &str, reference: Option
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn database_that_is_shared_through_its_group_needs_a_setgid_directory() {
+        assert!(!mode_suits_all_users(0o660, false) && !mode_suits_all_users(0o664, false));
+        assert!(mode_suits_all_users(0o660, true));
+        assert!([0o600, 0o644, 0o666].into_iter().all(|mode| mode_suits_all_users(mode, false)));
+    }
 
     #[test]
     fn accessible_or_missing_file_has_no_diagnosis() {
