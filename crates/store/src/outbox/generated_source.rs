@@ -4,6 +4,7 @@
 //! recorded before the first start: in a backup, or by `copy init`.
 
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use rusqlite::{Connection, Transaction};
 use twox_hash::XxHash64;
@@ -13,7 +14,9 @@ use crate::outbox::{destinations, generation, origin};
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::lock_file::{self, LeaderLock};
+use crate::sqlite::stamp::FINE_GRANULARITY;
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::{Millis, time};
 
 /// Returns whether [`replace`] would change the source. Call it only if no source is configured.
 pub fn needs_replacement(conn: &Connection, path: &Path) -> Result<bool> {
@@ -60,7 +63,7 @@ fn replacement(conn: &Connection, path: &Path) -> Result<Option<String>> {
         Some(last) if last == stored => None,
         // The file is a backup from before its first start.
         Some(last) if is_derived_from(&last, &stored) => Some(last),
-        _ if is_generated && is_unused(conn)? => {
+        _ if is_generated && is_unused(conn, path)? => {
             let (_, random) = Uuid::now_v7().as_u64_pair();
             Some(derive(&stored, random).to_string())
         }
@@ -68,10 +71,33 @@ fn replacement(conn: &Connection, path: &Path) -> Result<Option<String>> {
     })
 }
 
-/// Returns whether the database has had neither an event nor an inbox position.
-fn is_unused(conn: &Connection) -> Result<bool> {
-    let has_position = conn.exists("SELECT 1 FROM outboxd_inbox_position", []).step("read the inbox positions")?;
-    Ok(!has_position && generation::highest_seq(conn)? == 0)
+/// Returns whether the database has had no inbox position, and no event that another copy of it can have too.
+fn is_unused(conn: &Connection, path: &Path) -> Result<bool> {
+    if conn.exists("SELECT 1 FROM outboxd_inbox_position", []).step("read the inbox positions")? {
+        return Ok(false);
+    }
+    if generation::highest_seq(conn)? == 0 {
+        return Ok(true);
+    }
+    file_created_at(path).map_or(Ok(false), |copied_at| has_only_later_events(conn, copied_at))
+}
+
+/// Returns whether the file was copied before its first event, and has had no relay since. On a device, the application
+/// may start before the daemon does.
+fn has_only_later_events(conn: &Connection, copied_at: Millis) -> Result<bool> {
+    const FIRST_EVENT: &str = "SELECT 1 FROM outbox_events WHERE seq = 1 AND status = 'pending' AND created_at > ?1";
+    let tables_created_at = meta::CREATED_AT.get(conn)?.and_then(|at| time::parse(&at));
+    let is_copy = tables_created_at.is_some_and(|at| at < copied_at);
+    let has_had_relay = meta::LEADER_HEARTBEAT.get(conn)?.is_some_and(|at| at >= copied_at);
+    // The time of a file can lag behind the clock.
+    let after_copy = time::format_stored(copied_at + FINE_GRANULARITY.as_millis() as Millis);
+    Ok(is_copy && !has_had_relay && conn.exists(FIRST_EVENT, [after_copy]).step("read the first event")?)
+}
+
+/// Returns `None` if the file system does not record when a file was created.
+pub(super) fn file_created_at(path: &Path) -> Option<Millis> {
+    let age = path.metadata().ok()?.created().ok()?.duration_since(UNIX_EPOCH).ok()?;
+    age.as_millis().try_into().ok()
 }
 
 /// Other releases recognize the result, so the hash must never change.
@@ -117,6 +143,28 @@ mod tests {
         assert_eq!(start(&dir.path().join("a.db"), PREPARED, EVENT), PREPARED);
         assert_eq!(start(&dir.path().join("b.db"), PREPARED, POSITION), PREPARED);
         assert_eq!(start(&dir.path().join("c.db"), "shop", ""), "shop");
+    }
+
+    #[test]
+    fn copy_is_unused_if_its_events_are_younger_than_the_file_and_were_never_sent() {
+        const EVENT: &str = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('o', 'a', 'o.made', '{}')";
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.db");
+        create_outbox(&path, PREPARED).unwrap();
+        let mut conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
+        let tx = conn.transaction().unwrap();
+        tx.execute_batch(EVENT).unwrap();
+        let at = |text: &str| time::parse(text).unwrap();
+        tx.execute("UPDATE outboxd_meta SET value = '2001-01-01 00:00:00.000' WHERE key = 'created_at'", []).unwrap();
+        let copied_at = at("2002-01-01T00:00:00Z");
+        assert!(has_only_later_events(&tx, copied_at).unwrap());
+        assert!(
+            !has_only_later_events(&tx, at("2000-01-01T00:00:00Z")).unwrap(),
+            "the tables were created in this file"
+        );
+        assert!(!has_only_later_events(&tx, at("2200-01-01T00:00:00Z")).unwrap(), "the original has the event too");
+        meta::LEADER_HEARTBEAT.set(&tx, copied_at + 1).unwrap();
+        assert!(!has_only_later_events(&tx, copied_at).unwrap(), "a webhook may have the event");
     }
 
     #[test]

@@ -17,7 +17,6 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::time::UNIX_EPOCH;
 
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
@@ -145,8 +144,7 @@ fn may_be_copy(facts: &Facts, usage: &Usage) -> bool {
 
 fn identify(usage: &Usage) -> FileIdentity {
     let Ok(metadata) = std::fs::metadata(&usage.path) else { return FileIdentity::default() };
-    let age = metadata.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-    FileIdentity { inode: metadata.ino(), created_at: age.and_then(|age| age.as_millis().try_into().ok()) }
+    FileIdentity { inode: metadata.ino(), created_at: generated_source::file_created_at(&usage.path) }
 }
 
 /// Records that the file is new.
