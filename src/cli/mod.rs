@@ -104,6 +104,14 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> Exit {
     })
 }
 
+/// Returns whether a command without a daemon sends to the configured stream or webhooks, or deletes from them.
+fn changes_destinations(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Erase(_) | Command::Verify { repair: true, .. } | Command::Webhook(webhook::WebhookCommand::Test(_))
+    )
+}
+
 fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     // Commands that talk to the daemon load leniently, so that an invalid file does not lock the operator out.
     let load = LoadOptions { tenant: cli.tenant, ..LoadOptions::from_process(cli.config, cli.database) };
@@ -112,6 +120,9 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     let available = || Context::load_lenient(&load).and_then(maintenance::reject_during_maintenance);
     let scope = || find().and_then(Scope::available);
     let loaded = || Context::load(&load).and_then(maintenance::reject_during_maintenance);
+    if changes_destinations(&cli.command) {
+        crate::config::check_discovered_file(&load).map_err(|problems| context::report_problems(&problems))?;
+    }
     match cli.command {
         Command::Tenants { command: Some(TenantsCommand::Remove(args)), json } => {
             report::print(&tenants::remove::remove(&load, &args)?, json.json || args.change.json.json)
@@ -168,6 +179,15 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
 mod tests {
     use super::*;
     use clap::CommandFactory;
+
+    #[test]
+    fn only_commands_that_change_a_destination_check_a_discovered_file() {
+        let changes = |line: &str| changes_destinations(&Cli::parse_from(line.split(' ')).command);
+        for line in ["outboxd erase --aggregate a/1 --reason r", "outboxd verify --repair", "outboxd webhook test w"] {
+            assert!(changes(line), "{line}");
+        }
+        assert!(!changes("outboxd verify") && !changes("outboxd status") && !changes("outboxd db backup b.db"));
+    }
 
     #[test]
     fn clap_definition_is_valid() {

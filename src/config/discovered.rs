@@ -1,4 +1,4 @@
-//! Keeps a daemon from using a configuration file that it has merely found, and that belongs to another database.
+//! Keeps outboxd from using a configuration file that it has merely found, and that belongs to another database.
 //!
 //! Such a file usually has production's webhooks and secrets. Ignoring it would be no safer, because it may also have the
 //! list of columns that must not be sent.
@@ -23,7 +23,7 @@ pub(crate) const PACKAGED: &str = include_str!("../../packaging/config.toml");
 /// The configuration in the container image.
 const IN_IMAGE: &str = include_str!("../../packaging/image/config.toml");
 
-/// Checks the options of a command that delivers events. Any other problem is left to [`load::load`].
+/// Checks the options of a command that delivers or erases events. Any other problem is left to [`load::load`].
 ///
 /// # Errors
 /// Fails if no flag or variable names the configuration file, and `--database` or `--capture-from` replaces another

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::config::discovered::check_discovered_file;
 use crate::config::files::{self, FileFingerprint};
 use crate::config::keys::Config;
 use crate::config::outline::{self, Author};
@@ -77,9 +78,10 @@ impl LoadOptions {
 
     /// Returns what a suggested command needs to find the same database from the same shell.
     pub fn target(&self, tenants: Tenants) -> Arc<Target> {
-        let found = find_file(&Self { path: None, ..self.clone() }).ok().flatten();
+        let unnamed = Self { path: None, ..self.clone() };
+        let found = find_file(&unnamed).ok().flatten();
         let is_found = |path: &&PathBuf| found.as_ref().is_some_and(|found| is_same_file(found, path));
-        let config = self.path.as_ref().filter(|path| !is_found(path));
+        let config = self.path.as_ref().filter(|path| !is_found(path) || check_discovered_file(&unnamed).is_err());
         let text = |path: &PathBuf| path.to_string_lossy().into_owned();
         Arc::new(Target { config: config.map(text), database: self.database.as_ref().map(text), tenants })
     }

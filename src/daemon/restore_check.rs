@@ -74,7 +74,8 @@ impl RestoreCheck {
             tracing::warn!(
                 tenant,
                 "the database is older than the stream, possibly restored from a backup: {lost}; outboxd assigns \
-                 higher versions from now on, but the application must advance any versions that it assigns itself"
+                 higher versions from now on, but the application must advance any versions that it assigns itself; \
+                 new rows may get the ids of lost rows"
             );
         } else if !is_complete {
             tracing::info!(

@@ -385,8 +385,8 @@ fn rename_warning(inbox: &Inbox, known: &Recorded, after: u64) -> Option<String>
     let stream = &known.progress.as_ref()?.position.stream;
     let durable = &inbox.durable;
     Some(format!(
-        "durable {durable} replaces {former}, and continues after sequence {after}; remove the old consumer with `nats \
-         consumer rm {stream} {former}`"
+        "durable {durable} replaces {former}, and continues after sequence {after}; unless another database uses the \
+         old consumer, remove it with `nats consumer rm {stream} {former}`"
     ))
 }
 
