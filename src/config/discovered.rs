@@ -97,7 +97,7 @@ fn is_other_database(configured: &Path, requested: &Path) -> bool {
     !configured.is_empty() && !configured.iter().any(is_requested)
 }
 
-/// Returns the path itself, or the files of a pattern. A directory that cannot be listed stands for its files.
+/// Returns the path itself, or the files of a pattern. Returns the directory if it cannot be listed.
 fn files(path: &Path) -> Vec<PathBuf> {
     let Ok(Some(pattern)) = TenantPattern::parse(path) else { return vec![path.into()] };
     match pattern.list() {

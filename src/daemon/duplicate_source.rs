@@ -6,8 +6,8 @@
 //! | A new file | Held | May publish to the stream |
 //! |---|---|---|
 //! | has yet to listen for other relays | for at most [`LISTEN_HOLD`], so that webhooks do not depend on NATS | no |
-//! | hears no twin | no | yes |
-//! | hears a twin, or its inbox has met a twin's event | yes | no |
+//! | detects no twin | no | yes |
+//! | detects a twin, or its inbox has met a twin's event | yes | no |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,14 +24,14 @@ use crate::database::DatabaseContext;
 use crate::database::pool::Store;
 use crate::database::writer::JobKind;
 use crate::nats::JetStream;
-use crate::nats::publish::duplicate_source::{Claim, Hearing, Monitor};
+use crate::nats::publish::duplicate_source::{Claim, Detection, Monitor};
 use crate::telemetry::shared_status::RelayRole;
 use outboxd_core::maintenance::direct;
 use outboxd_event::Millis;
 use outboxd_inbox::store::twin;
 use outboxd_inbox::types::OwnEventsPolicy;
 use outboxd_store::outbox::generated_source;
-use outboxd_store::outbox::new_file::{self, NewFile, Phase, Standing, Usage};
+use outboxd_store::outbox::new_file::{self, FileStatus, NewFile, Phase, Usage};
 use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// How long after its first start a file without a twin is established.
@@ -91,7 +91,7 @@ impl TwinWatch {
             can_meet_twin: config.nats.enabled && (config.relay.enabled || skips_own),
         };
         let is_established =
-            read_standing(&context.store, &usage).await.map_err(store_failure)? == Standing::Established;
+            read_status(&context.store, &usage).await.map_err(store_failure)? == FileStatus::Established;
         Ok(Self {
             context: context.clone(),
             usage,
@@ -115,23 +115,23 @@ impl TwinWatch {
     pub(super) async fn run(self, broker: Option<Arc<JetStream>>, changed: Arc<Notify>, set_held: impl Fn(bool)) {
         let file = if self.is_held_at_start { self.refresh().await } else { None };
         let claim = watch::Sender::new(file.as_ref().map(|file| self.claim(file)));
-        let hearing = watch::Sender::new(match file.as_ref().map(|file| &file.phase) {
-            Some(Phase::Waiting { host }) => Hearing::Twin { host: host.clone() },
-            Some(_) => Hearing::Pending,
-            None => Hearing::Alone,
+        let detection = watch::Sender::new(match file.as_ref().map(|file| &file.phase) {
+            Some(Phase::Waiting { host }) => Detection::Twin { host: host.clone() },
+            Some(_) => Detection::Pending,
+            None => Detection::Alone,
         });
-        let heard = hearing.subscribe();
+        let detected = detection.subscribe();
         let monitor = Monitor {
             source: &self.usage.source,
             claim: claim.subscribe(),
-            hearing,
+            detection,
             is_active: &|| self.is_active(),
             report: &|host| self.report_other_relay(host),
         };
         let listen = OptionFuture::from(broker.as_deref().map(|broker| monitor.run(broker)));
         let follow = async {
             let is_held = match file {
-                Some(file) => self.follow(file, heard, &claim, &changed, &set_held).await,
+                Some(file) => self.follow(file, detected, &claim, &changed, &set_held).await,
                 None => self.is_held_at_start,
             };
             claim.send_replace(None);
@@ -148,7 +148,7 @@ impl TwinWatch {
     async fn follow(
         &self,
         mut file: NewFile,
-        mut hearing: watch::Receiver<Hearing>,
+        mut detection: watch::Receiver<Detection>,
         claim: &watch::Sender<Option<Claim>>,
         changed: &Notify,
         set_held: &impl Fn(bool),
@@ -157,14 +157,14 @@ impl TwinWatch {
         let mut established_at = Instant::now() + remaining_time(file.since, self.context.clock.now());
         let mut is_held = true;
         loop {
-            let heard = hearing.borrow_and_update().clone();
+            let detected = detection.borrow_and_update().clone();
             let now = Instant::now();
             if matches!(file.phase, Phase::Waiting { .. }) {
                 established_at = now + NEW_FOR;
             }
-            let phase = next_phase(&file.phase, &heard, established_at <= now);
+            let phase = next_phase(&file.phase, &detected, established_at <= now);
             let twin = describe_twin(&phase, &file.source);
-            let is_listening = heard == Hearing::Pending;
+            let is_listening = detected == Detection::Pending;
             let must_hold = twin.is_some() || is_listening && now < listen_until;
             self.may_publish.send_replace(twin.is_none() && !is_listening);
             if std::mem::replace(&mut is_held, must_hold) != must_hold {
@@ -182,7 +182,7 @@ impl TwinWatch {
                 let timer = OptionFuture::from((now < wake_at).then(|| sleep_until(wake_at)));
                 tokio::select! {
                     () = changed.notified() => {}
-                    Ok(()) = hearing.changed() => {}
+                    Ok(()) = detection.changed() => {}
                     Some(()) = timer => {}
                 }
             } else {
@@ -212,10 +212,10 @@ impl TwinWatch {
     }
 
     async fn try_refresh(&self) -> Result<Option<NewFile>, StoreError> {
-        match read_standing(&self.context.store, &self.usage).await? {
-            Standing::Established => Ok(None),
-            Standing::New(file) => Ok(Some(file)),
-            Standing::Arrived | Standing::Ended { .. } => {
+        match read_status(&self.context.store, &self.usage).await? {
+            FileStatus::Established => Ok(None),
+            FileStatus::New(file) => Ok(Some(file)),
+            FileStatus::Arrived | FileStatus::Ended { .. } => {
                 let usage = self.usage.clone();
                 let durables = self.durables.clone();
                 let now = self.context.clock.now();
@@ -259,9 +259,9 @@ impl TwinWatch {
     }
 }
 
-async fn read_standing(store: &Store, usage: &Usage) -> Result<Standing, StoreError> {
+async fn read_status(store: &Store, usage: &Usage) -> Result<FileStatus, StoreError> {
     let usage = usage.clone();
-    store.read(move |conn| new_file::standing(conn, &usage)).await
+    store.read(move |conn| new_file::status(conn, &usage)).await
 }
 
 /// Stores the beginning or the end of a file's time as a new one, and returns its record unless it is established.
@@ -271,11 +271,11 @@ fn update(
     durables: &[String],
     now: Millis,
 ) -> Result<Option<NewFile>, StoreError> {
-    match new_file::standing(tx, usage)? {
-        Standing::Established => Ok(None),
-        Standing::New(file) => Ok(Some(file)),
-        Standing::Arrived => new_file::begin(tx, usage, now).map(Some),
-        Standing::Ended { renamed } => {
+    match new_file::status(tx, usage)? {
+        FileStatus::Established => Ok(None),
+        FileStatus::New(file) => Ok(Some(file)),
+        FileStatus::Arrived => new_file::begin(tx, usage, now).map(Some),
+        FileStatus::Ended { renamed } => {
             if let Some(file) = renamed {
                 twin::rewind(tx, &file, durables)?;
             }
@@ -291,11 +291,11 @@ fn remaining_time(since: Millis, now: Millis) -> Duration {
     NEW_FOR.saturating_sub(age).max(MIN_RUN)
 }
 
-fn next_phase(phase: &Phase, heard: &Hearing, is_old_enough: bool) -> Phase {
-    match (phase, heard) {
-        (Phase::Alone, Hearing::Twin { host }) => Phase::Waiting { host: host.clone() },
-        (Phase::Alone, Hearing::Alone) if is_old_enough => Phase::Confirmed,
-        (Phase::Waiting { .. }, Hearing::Alone) => Phase::Alone,
+fn next_phase(phase: &Phase, detected: &Detection, is_old_enough: bool) -> Phase {
+    match (phase, detected) {
+        (Phase::Alone, Detection::Twin { host }) => Phase::Waiting { host: host.clone() },
+        (Phase::Alone, Detection::Alone) if is_old_enough => Phase::Confirmed,
+        (Phase::Waiting { .. }, Detection::Alone) => Phase::Alone,
         _ => phase.clone(),
     }
 }
@@ -321,14 +321,14 @@ mod tests {
 
     #[test]
     fn only_a_file_without_a_twin_is_established_by_time() {
-        let twin = Hearing::Twin { host: "edge-7".into() };
+        let twin = Detection::Twin { host: "edge-7".into() };
         let waiting = Phase::Waiting { host: "edge-7".into() };
-        assert_eq!(next_phase(&Phase::Alone, &Hearing::Alone, true), Phase::Confirmed);
-        assert_eq!(next_phase(&Phase::Alone, &Hearing::Alone, false), Phase::Alone);
-        assert_eq!(next_phase(&Phase::Alone, &Hearing::Pending, true), Phase::Alone);
+        assert_eq!(next_phase(&Phase::Alone, &Detection::Alone, true), Phase::Confirmed);
+        assert_eq!(next_phase(&Phase::Alone, &Detection::Alone, false), Phase::Alone);
+        assert_eq!(next_phase(&Phase::Alone, &Detection::Pending, true), Phase::Alone);
         assert_eq!(next_phase(&Phase::Alone, &twin, true), waiting);
-        assert_eq!(next_phase(&waiting, &Hearing::Alone, true), Phase::Alone);
-        assert_eq!(next_phase(&Phase::Stopped, &Hearing::Alone, true), Phase::Stopped);
+        assert_eq!(next_phase(&waiting, &Detection::Alone, true), Phase::Alone);
+        assert_eq!(next_phase(&Phase::Stopped, &Detection::Alone, true), Phase::Stopped);
     }
 
     #[test]

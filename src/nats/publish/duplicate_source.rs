@@ -22,7 +22,7 @@ use crate::config::Nats;
 use crate::nats::{JetStream, connect};
 use crate::ports::ConnectionState;
 use listener::{Announcement, FAST_INTERVAL, Listener, Own};
-pub(crate) use listener::{Claim, Hearing};
+pub(crate) use listener::{Claim, Detection};
 use outboxd_event::jetstream::subject;
 
 /// The source is appended as one token.
@@ -39,8 +39,8 @@ pub(crate) struct Monitor<'a> {
     pub source: &'a str,
     /// `None` for an established file, which waits for no other relay.
     pub claim: watch::Receiver<Option<Claim>>,
-    /// What a new file has heard. The initial value is what is known so far.
-    pub hearing: watch::Sender<Hearing>,
+    /// What a new file has detected. The initial value is what is known so far.
+    pub detection: watch::Sender<Detection>,
     pub is_active: &'a (dyn Fn() -> bool + Sync),
     /// Receives the host of any other relay.
     pub report: &'a (dyn Fn(Option<String>) + Sync),
@@ -55,7 +55,7 @@ impl Monitor<'_> {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let instance = uuid::Uuid::now_v7().to_string();
         let identity = Announcement { instance, host, claim: None, answers: true };
-        let mut listener = Listener::new(&self.hearing.borrow(), Instant::now());
+        let mut listener = Listener::new(&self.detection.borrow(), Instant::now());
         // Do not try to connect while the relay itself is disconnected.
         while connection_state.wait_for(ConnectionState::is_connected).await.is_ok() {
             let ended = self.run_connection(&broker.nats_config(), &subject, &identity, &mut listener).await;
@@ -79,12 +79,12 @@ impl Monitor<'_> {
     }
 
     fn is_pending(&self) -> bool {
-        *self.hearing.borrow() == Hearing::Pending
+        *self.detection.borrow() == Detection::Pending
     }
 
     fn conclude(&self, listener: &Listener) {
-        let heard = listener.hearing();
-        self.hearing.send_if_modified(|known| std::mem::replace(known, heard.clone()) != heard);
+        let detected = listener.detection();
+        self.detection.send_if_modified(|known| std::mem::replace(known, detected.clone()) != detected);
     }
 
     /// Announces and listens on one connection until it is closed.

@@ -77,7 +77,7 @@ pub struct Usage {
 
 /// What a daemon has to do about its database.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum FileStatus {
     Established,
     New(NewFile),
     /// The file is new, and has no record of that yet. Call [`begin`].
@@ -98,8 +98,8 @@ struct Facts {
     tables_created_at: Option<Millis>,
 }
 
-/// Returns the standing of a database. It writes nothing.
-pub fn standing(conn: &Connection, usage: &Usage) -> Result<Standing> {
+/// Returns whether a database is new or established. It writes nothing.
+pub fn status(conn: &Connection, usage: &Usage) -> Result<FileStatus> {
     // An unreadable list must not stop publishing, and the file's age still shows a copy.
     let destinations = destinations::read(conn).unwrap_or_default();
     let facts = Facts {
@@ -112,19 +112,19 @@ pub fn standing(conn: &Connection, usage: &Usage) -> Result<Standing> {
     Ok(decide(facts, usage))
 }
 
-fn decide(facts: Facts, usage: &Usage) -> Standing {
+fn decide(facts: Facts, usage: &Usage) -> FileStatus {
     let is_from_here =
         |record: &NewFile| record.file == facts.file || facts.lock_source.as_ref() == Some(&record.source);
     match facts.record.clone() {
         Some(record) if is_from_here(&record) => match record.phase {
-            _ if record.source != usage.source => Standing::Ended { renamed: Some(record) },
-            Phase::Confirmed => Standing::Ended { renamed: None },
-            _ if !usage.can_meet_twin => Standing::Established,
-            _ => Standing::New(record),
+            _ if record.source != usage.source => FileStatus::Ended { renamed: Some(record) },
+            Phase::Confirmed => FileStatus::Ended { renamed: None },
+            _ if !usage.can_meet_twin => FileStatus::Established,
+            _ => FileStatus::New(record),
         },
-        _ if usage.can_meet_twin && may_be_copy(&facts, usage) => Standing::Arrived,
-        Some(_) => Standing::Ended { renamed: None },
-        None => Standing::Established,
+        _ if usage.can_meet_twin && may_be_copy(&facts, usage) => FileStatus::Arrived,
+        Some(_) => FileStatus::Ended { renamed: None },
+        None => FileStatus::Established,
     }
 }
 
@@ -230,31 +230,34 @@ mod tests {
     #[test]
     fn file_is_new_unless_the_lock_file_has_its_source() {
         let with_lock = |source: &str| decide(Facts { lock_source: Some(source.into()), ..copy() }, &usage());
-        assert_eq!(decide(copy(), &usage()), Standing::Arrived);
-        assert_eq!(with_lock("staging"), Standing::Arrived);
-        assert_eq!(with_lock("shop"), Standing::Established);
-        assert_eq!(decide(copy(), &Usage { can_meet_twin: false, ..usage() }), Standing::Established);
+        assert_eq!(decide(copy(), &usage()), FileStatus::Arrived);
+        assert_eq!(with_lock("staging"), FileStatus::Arrived);
+        assert_eq!(with_lock("shop"), FileStatus::Established);
+        assert_eq!(decide(copy(), &Usage { can_meet_twin: false, ..usage() }), FileStatus::Established);
     }
 
     #[test]
     fn file_that_has_not_used_the_source_is_new_only_if_it_was_copied() {
         let unused = || Facts { has_relayed_source: false, ..copy() };
-        assert_eq!(decide(unused(), &usage()), Standing::Arrived);
-        assert_eq!(decide(Facts { tables_created_at: Some(200), ..unused() }, &usage()), Standing::Established);
-        assert_eq!(decide(Facts { lock_source: Some("earlier".into()), ..unused() }, &usage()), Standing::Established);
+        assert_eq!(decide(unused(), &usage()), FileStatus::Arrived);
+        assert_eq!(decide(Facts { tables_created_at: Some(200), ..unused() }, &usage()), FileStatus::Established);
+        assert_eq!(
+            decide(Facts { lock_source: Some("earlier".into()), ..unused() }, &usage()),
+            FileStatus::Established
+        );
         let consumer = Usage { has_relay: false, ..usage() };
-        assert_eq!(decide(unused(), &consumer), Standing::Established);
-        assert_eq!(decide(unused(), &Usage { is_source_configured: false, ..consumer }), Standing::Arrived);
+        assert_eq!(decide(unused(), &consumer), FileStatus::Established);
+        assert_eq!(decide(unused(), &Usage { is_source_configured: false, ..consumer }), FileStatus::Arrived);
     }
 
     #[test]
     fn record_survives_a_restart_but_not_a_copy() {
         let with = |phase| Facts { record: Some(record(phase)), ..copy() };
-        assert_eq!(decide(with(Phase::Stopped), &usage()), Standing::New(record(Phase::Stopped)));
-        assert_eq!(decide(with(Phase::Confirmed), &usage()), Standing::Ended { renamed: None });
+        assert_eq!(decide(with(Phase::Stopped), &usage()), FileStatus::New(record(Phase::Stopped)));
+        assert_eq!(decide(with(Phase::Confirmed), &usage()), FileStatus::Ended { renamed: None });
         let other_file = FileIdentity { inode: 8, ..FILE };
-        assert_eq!(decide(Facts { file: other_file, ..with(Phase::Confirmed) }, &usage()), Standing::Arrived);
+        assert_eq!(decide(Facts { file: other_file, ..with(Phase::Confirmed) }, &usage()), FileStatus::Arrived);
         let renamed = Usage { source: "staging".into(), ..usage() };
-        assert_eq!(decide(with(Phase::Stopped), &renamed), Standing::Ended { renamed: Some(record(Phase::Stopped)) });
+        assert_eq!(decide(with(Phase::Stopped), &renamed), FileStatus::Ended { renamed: Some(record(Phase::Stopped)) });
     }
 }

@@ -70,14 +70,14 @@ impl ClosedFile {
 fn was_written_without_sqlite(path: &Path) -> bool {
     let Ok(database) = path.metadata() else { return false };
     let locks = LockInspector::new(path);
-    let is_suspect = match sidecar(path, "-wal").metadata() {
+    let is_newest = match sidecar(path, "-wal").metadata() {
         Ok(wal) if wal.len() > 0 => return false,
         Ok(wal) => FileStamp::of_file(&database).is_newer_than(&wal),
         // A transaction in rollback mode writes the database before it deletes its journal.
         Err(_) if locks.has_transaction() => return false,
         Err(_) => parent_dir(path).metadata().is_ok_and(|parent| FileStamp::of_file(&database).is_newer_than(&parent)),
     };
-    is_suspect || is_incomplete(path, &locks) && !locks.has_transaction()
+    is_newest || is_incomplete(path, &locks) && !locks.has_transaction()
 }
 
 /// Returns whether a program other than SQLite may be in the middle of writing the database. This process must have no

@@ -38,7 +38,7 @@ pub(crate) struct Claim {
 
 /// What a new file knows about the relays that it has to wait for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Hearing {
+pub(crate) enum Detection {
     /// It has not listened yet.
     Pending,
     Alone,
@@ -120,21 +120,21 @@ impl Peers {
 #[derive(Debug)]
 struct Twin {
     host: String,
-    first_heard: Instant,
-    last_heard: Instant,
+    first_seen: Instant,
+    last_seen: Instant,
     /// The shortest silence that shows that the relay has stopped.
     min_silence: Duration,
 }
 
 impl Twin {
     fn new(host: String, now: Instant) -> Self {
-        Self { host, first_heard: now, last_heard: now, min_silence: MIN_SILENCE }
+        Self { host, first_seen: now, last_seen: now, min_silence: MIN_SILENCE }
     }
 
     /// Returns when the relay counts as stopped. A long overlap is no rolling deploy, so a restart must not end it.
     fn gone_at(&self) -> Instant {
-        let overlap = self.last_heard - self.first_heard;
-        self.last_heard + self.min_silence.max(overlap / 2)
+        let overlap = self.last_seen - self.first_seen;
+        self.last_seen + self.min_silence.max(overlap / 2)
     }
 }
 
@@ -147,11 +147,11 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// `known` is what the file had heard before this daemon started.
-    pub(super) fn new(known: &Hearing, now: Instant) -> Self {
+    /// `known` is what the file had detected before this daemon started.
+    pub(super) fn new(known: &Detection, now: Instant) -> Self {
         let twin = match known {
-            Hearing::Twin { host } => Some(Twin::new(host.clone(), now)),
-            Hearing::Pending | Hearing::Alone => None,
+            Detection::Twin { host } => Some(Twin::new(host.clone(), now)),
+            Detection::Pending | Detection::Alone => None,
         };
         Self { twin, ..Self::default() }
     }
@@ -161,7 +161,7 @@ impl Listener {
         self.fast_rounds = FAST_ANNOUNCEMENTS;
         // Silence counts only while this daemon listens.
         if let Some(twin) = &mut self.twin {
-            twin.last_heard = now;
+            twin.last_seen = now;
         }
     }
 
@@ -177,7 +177,7 @@ impl Listener {
         if other.outranks(own.claim) {
             let is_first = self.twin.is_none();
             let twin = self.twin.get_or_insert_with(|| Twin::new(other.host, now));
-            twin.last_heard = now;
+            twin.last_seen = now;
             twin.min_silence = if other.answers { MIN_SILENCE } else { INTERVAL + MIN_SILENCE };
             return is_first;
         }
@@ -209,9 +209,9 @@ impl Listener {
         self.twin.is_some()
     }
 
-    /// Returns what the daemon has heard so far.
-    pub(super) fn hearing(&self) -> Hearing {
-        self.twin.as_ref().map_or(Hearing::Alone, |twin| Hearing::Twin { host: twin.host.clone() })
+    /// Returns what the daemon has detected so far.
+    pub(super) fn detection(&self) -> Detection {
+        self.twin.as_ref().map_or(Detection::Alone, |twin| Detection::Twin { host: twin.host.clone() })
     }
 }
 
@@ -265,7 +265,7 @@ mod tests {
     #[test]
     fn outage_is_no_silence() {
         let start = Instant::now();
-        let mut listener = Listener::new(&Hearing::Twin { host: "edge-7".into() }, start);
+        let mut listener = Listener::new(&Detection::Twin { host: "edge-7".into() }, start);
         listener.on_connected(start + INTERVAL);
         assert_eq!(listener.end_round(NEW_FILE, start + INTERVAL + FAST_INTERVAL).as_deref(), Some("edge-7"));
     }
