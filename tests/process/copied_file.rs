@@ -1,6 +1,7 @@
 //! A copy of a database does not act as its original, and the files that only look like a copy go on.
 
 use outboxd_lab::node::Node;
+use outboxd_lab::receiver::Receiver;
 
 use super::support::{
     World, assert_contains, await_i64, await_log, await_published, await_status, await_string, count_by_status,
@@ -113,7 +114,7 @@ fn copy_publishes_and_applies_nothing_until_it_has_its_own_source() {
     emit(&copy, "test");
     copy.set("inbox.durable", "shop").start().expect("start");
     await_stopped(&copy);
-    let advice = ["may be a copy", "source = ", "inbox.durable", "outboxd resume"];
+    let advice = ["may be a copy", "source = ", "inbox.durable", "discard the pending", "outboxd resume"];
     assert_contains(&try_run(&copy, "status").stdout, &advice);
     emit(&shop, "new");
     await_published(&shop, 2, s(30));
@@ -127,6 +128,38 @@ fn copy_publishes_and_applies_nothing_until_it_has_its_own_source() {
     await_seen_with(&world, &copy, "end", "new end");
     assert_eq!(stored_ids(&world), ["shop:old", "shop:new", "staging:test"]);
     await_string(&shop, SEEN, "test end", s(30));
+}
+
+#[test]
+fn stopped_copy_discards_the_events_that_the_original_sends() {
+    let world = World::new();
+    let mut receiver = Receiver::start().expect("a receiver");
+    receiver.stop();
+    let mut shop = world.node("shop");
+    shop.add_webhook("billing", &receiver.url()).start().expect("start");
+    emit(&shop, "undelivered");
+    await_published(&shop, 1, s(30));
+    run(&shop, "pause");
+    emit(&shop, "pending");
+    let mut copy = world.bare_node("copy");
+    run_args(&shop, &["db", "backup", &copy.database().display().to_string()]);
+    run(&shop, "resume");
+    await_published(&shop, 2, s(30));
+
+    let copy_receiver = Receiver::start().expect("a receiver");
+    copy.set("source", "shop").add_webhook("billing", &copy_receiver.url()).write_config().expect("write");
+    run(&copy, "resume");
+    copy.start().expect("start");
+    await_stopped(&copy);
+    run(&copy, "events discard --pending --all --even-if-stored --reason copy");
+    run(&copy, "events discard --pending --all --webhook billing --reason copy");
+    copy.set("source", "replica");
+    restart(&mut copy);
+    emit(&copy, "own");
+    await_published(&copy, 2, s(30));
+    copy_receiver.wait_for_accepted(1, s(30)).expect("a delivery");
+    assert_eq!(copy_receiver.accepted_ids(), ["own"]);
+    assert_eq!(stored_ids(&world), ["shop:undelivered", "shop:pending", "replica:own"]);
 }
 
 #[test]

@@ -58,8 +58,9 @@ pub(super) fn source_taken(why: &str) -> Description {
 pub(crate) fn source_taken_fix() -> String {
     format!(
         "if this database is a copy, set source = \"NAME\" in its config.toml, give each of its inboxes a new \
-         inbox.durable, set an empty inbox.name to the former durable, and restart the daemon; a staging copy also \
-         needs its own stream and webhooks; if it is the original, stop the other daemon and run `{}`",
+         inbox.durable, set an empty inbox.name to the former durable, discard the pending events that the original \
+         has too, and restart the daemon; a staging copy also needs its own stream and webhooks; if it is the \
+         original, stop the other daemon and run `{}`",
         suggest!(Resume)
     )
 }
