@@ -43,14 +43,18 @@ pub(super) async fn apply(context: &DatabaseContext, declarations: &Arc<Declarat
             Err(error) => return Err(error),
         }
     }
+    if !differences.tables.is_empty() {
+        let save = |conn: &Connection| {
+            sidecar::save(conn);
+            Ok(())
+        };
+        store.read(save).await?;
+    }
     let declared = declarations.clone();
     let read = move |conn: &Connection| {
-        if !differences.tables.is_empty() {
-            sidecar::save(conn);
-        }
         Ok((Survey::read(conn)?.unwrap_or_default(), differences.changed_survey(conn, &declared)?))
     };
-    if let (before, Some(survey)) = store.read(read).await? {
+    if let (before, Some(survey)) = store.read_for_monitoring(read).await? {
         let skipped =
             survey.iter().flat_map(|survey| &survey.skipped).filter(|skipped| !before.skipped.contains(skipped));
         for SkippedTable { table, reason, .. } in skipped {
