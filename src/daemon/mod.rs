@@ -139,19 +139,17 @@ pub(crate) fn run(loaded: LoadedConfig, options: RunOptions, logging: Option<Log
 struct Threads {
     workers: usize,
     max_blocking: usize,
-    /// How long a blocking thread waits for another job before it exits.
-    keep_alive: Duration,
 }
 
 /// Tokio's default limit on blocking threads.
 const MAX_BLOCKING_THREADS: usize = 512;
 
-/// Tokio's default.
-const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(10);
-
-/// The allocators keep part of what a thread has freed until it exits. Idle threads take jobs in turn, so with the default,
-/// the check for maintenance alone would keep 40 of them alive after a burst of wakes. With this, it keeps one.
-const TENANT_THREAD_KEEP_ALIVE: Duration = maintenance::POLL_INTERVAL.saturating_add(Duration::from_millis(50));
+/// How long a blocking thread waits for another job before it exits.
+///
+/// The allocators keep part of what a thread has freed until it exits, such as the memory of a closed connection. Idle
+/// threads take jobs in turn, so with Tokio's default, the check for maintenance alone would keep up to 40 of them alive.
+/// With this value, the check keeps one.
+const THREAD_KEEP_ALIVE: Duration = maintenance::POLL_INTERVAL.saturating_add(Duration::from_millis(50));
 
 /// Returns the numbers of threads for the work runtime.
 fn work_threads(loaded: &LoadedConfig) -> Threads {
@@ -159,18 +157,10 @@ fn work_threads(loaded: &LoadedConfig) -> Threads {
     if config.tenant_pattern().is_some() {
         // On a busy machine, Tokio starts threads faster than idle ones wake up, and each keeps memory. This leaves
         // enough for inspections and readers if the writer of every open file waits for a lock.
-        return Threads {
-            workers: 2,
-            max_blocking: config.tenants.max_active + 2 * INSPECTIONS,
-            keep_alive: TENANT_THREAD_KEEP_ALIVE,
-        };
+        return Threads { workers: 2, max_blocking: config.tenants.max_active + 2 * INSPECTIONS };
     }
     // A second worker pays off only with two or more publishers. Otherwise they would wake each other for every event.
-    Threads {
-        workers: settings::publisher_counts(config).publishers.min(2),
-        max_blocking: MAX_BLOCKING_THREADS,
-        keep_alive: THREAD_KEEP_ALIVE,
-    }
+    Threads { workers: settings::publisher_counts(config).publishers.min(2), max_blocking: MAX_BLOCKING_THREADS }
 }
 
 /// Runs `daemon` with two runtimes, each with its own threads.
@@ -184,13 +174,12 @@ fn run_on_runtimes<T>(
     let runtime = |threads: Threads, name: &str| {
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(threads.workers).max_blocking_threads(threads.max_blocking);
-        builder.thread_keep_alive(threads.keep_alive);
+        builder.thread_keep_alive(THREAD_KEEP_ALIVE);
         let built = builder.thread_name(name).enable_all().build();
         built.map_err(|error| fail(Exit::Internal, "cannot start a runtime", &error))
     };
     let work = runtime(threads, "outboxd-work")?;
-    let control =
-        runtime(Threads { workers: 1, max_blocking: MAX_BLOCKING_THREADS, keep_alive: THREAD_KEEP_ALIVE }, "outboxd")?;
+    let control = runtime(Threads { workers: 1, max_blocking: MAX_BLOCKING_THREADS }, "outboxd")?;
     let result = control.block_on(daemon(work.handle().clone()));
     // A worker that is still waiting for another process's lock must not delay the exit.
     work.shutdown_timeout(Duration::from_millis(200));
