@@ -1,3 +1,4 @@
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rusqlite::{ErrorCode, TransactionBehavior};
@@ -125,6 +126,24 @@ fn locked_database_reports_its_error_code() {
     let error = order("order.placed").version(1).enqueue(&tx).unwrap_err();
     let EnqueueError::Database(cause) = &error else { panic!("{error:?}") };
     assert_eq!(cause.sqlite_error_code(), Some(ErrorCode::DatabaseBusy));
+}
+
+#[test]
+fn first_event_of_a_deferred_transaction_waits_for_the_write_lock() {
+    static HAS_WAITED: AtomicBool = AtomicBool::new(false);
+    let (dir, mut db) = new_database();
+    let mut other = Connection::open(dir.path().join("app.db")).unwrap();
+    let _writes = other.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
+    let give_up = |_| {
+        HAS_WAITED.store(true, Ordering::Relaxed);
+        false
+    };
+    db.busy_handler(Some(give_up)).unwrap();
+    for event in [order("order.placed"), order("order.placed").version(1)] {
+        let tx = db.transaction().unwrap();
+        event.enqueue(&tx).unwrap_err();
+        assert!(HAS_WAITED.swap(false, Ordering::Relaxed), "{event:?}");
+    }
 }
 
 #[test]

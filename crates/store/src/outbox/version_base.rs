@@ -48,3 +48,20 @@ END"
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::outbox::versions;
+
+    #[test]
+    fn known_and_new_aggregates_continue_above_the_base() {
+        let mut conn = Connection::open_in_memory().unwrap();
+        let tx = conn.transaction().unwrap();
+        schema::create(&tx, "test").unwrap();
+        let next = |id| versions::next(&tx, "order", id).unwrap();
+        assert_eq!(next("known"), 1);
+        raise(&tx, 100).unwrap();
+        assert_eq!(["known", "new", "known"].map(next), [101, 101, 102]);
+    }
+}

@@ -25,15 +25,18 @@ const SET: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, v
 /// # Errors
 /// Returns a database error.
 pub fn next(tx: &Connection, aggregate_type: &str, aggregate_id: &str) -> Result<i64> {
+    // This must be one statement. After a separate read, an application's deferred transaction cannot wait for the lock.
     const SQL: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version)
-        SELECT ?1, ?2, 1 + max(?5, coalesce((SELECT max(aggregate_version) FROM outbox_events
-            WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?3), 0))
+        SELECT ?1, ?2, 1 + max(
+            coalesce((SELECT CAST(value AS INTEGER) FROM outboxd_meta WHERE key = ?5), 0),
+            coalesce((SELECT max(aggregate_version) FROM outbox_events
+                WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?3), 0))
         WHERE TRUE
         ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE
             SET version = 1 + max(excluded.version - 1, CASE WHEN version < ?4 THEN version ELSE 0 END)
         RETURNING version";
-    let base = version_base::read(tx)?;
-    let bound = (aggregate_type, aggregate_id, limits::MAX_FOLLOWED_VERSION, limits::MAX_VERSION, base);
+    let base = meta::VERSION_BASE;
+    let bound = (aggregate_type, aggregate_id, limits::MAX_FOLLOWED_VERSION, limits::MAX_VERSION, base.name());
     tx.fetch_one(SQL, bound, |r| r.get(0)).step("allocate an aggregate version")
 }
 
