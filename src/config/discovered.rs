@@ -5,17 +5,14 @@
 
 use std::path::{Path, PathBuf};
 
-use rusqlite::Connection;
-
 use crate::config::generate::default_file;
 use crate::config::load::{self, LoadOptions};
 use crate::config::outline;
 use crate::config::parser::{ConfigParser, DATABASE_PATH};
 use crate::config::problem::{Location, Problems};
 use outboxd_capture::application_path;
-use outboxd_core::maintenance::direct;
 use outboxd_store::outbox::generation;
-use outboxd_store::sqlite::connection::FileIdentity;
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_tenants::pattern::TenantPattern;
 
 /// The configuration that the Debian package installs.
@@ -80,8 +77,9 @@ impl Databases {
 
 /// Returns whether the outbox has had events, and does not belong to an external capture.
 fn has_own_events(outbox: &Path) -> bool {
-    let read = |conn: &Connection| Ok(application_path(conn)?.is_none() && generation::highest_seq(conn)? > 0);
-    direct::read(outbox, read).unwrap_or(false)
+    let Ok(opened) = connection::open(outbox, Access::Read, &ConnectionSettings::default()) else { return false };
+    let is_inline = application_path(&opened.conn).is_ok_and(|path| path.is_none());
+    is_inline && generation::highest_seq(&opened.conn).is_ok_and(|seq| seq > 0)
 }
 
 /// Returns whether `configured` exists and has no file in common with `requested`. Each may be a pattern.
