@@ -26,6 +26,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, SetOnce};
 use crate::database::pinned_snapshot::PinnedSnapshot;
 use crate::database::wal_watcher::WalWatcher;
 use crate::database::watch_connection::WatchConnection;
+pub(in crate::database) use closing::Closing;
 use closing::Usage;
 use idle::CompleteFile;
 use outboxd_admin::maintenance::lock::SharedLock;

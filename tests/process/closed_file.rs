@@ -1,7 +1,8 @@
 //! The daemon's part in `cp`: it completes and closes a file that the application has closed, and opens it again.
 
+use std::io::Write;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
@@ -127,6 +128,53 @@ fn monitoring_and_periodic_checks_leave_the_file_closed() {
         }
         node.log().matches(REOPENED).count() - before
     });
+}
+
+/// Starts an application that reads some of its own files without SQLite, and then emits an event for each line of input.
+fn start_archiving_application(node: &Node, suffixes: &[&str]) -> Child {
+    const PROGRAM: &str = r#"import sqlite3, sys
+db = sqlite3.connect(sys.argv[1], timeout=60, isolation_level=None)
+db.execute("SELECT count(*) FROM outbox_events").fetchall()
+for suffix in sys.argv[2:]: open(sys.argv[1] + suffix).close()
+for _ in sys.stdin:
+    db.execute("INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('o', '1', 'o.made', '{}')")
+db.close()"#;
+    let mut python = Command::new("python3");
+    python
+        .args(["-c", PROGRAM])
+        .arg(node.database())
+        .args(suffixes)
+        .stdin(Stdio::piped())
+        .spawn()
+        .expect("python3 runs")
+}
+
+#[test]
+fn application_that_has_lost_its_locks_is_served_until_it_stops() {
+    const KEPT_OPEN: &str = "without its locks";
+    let world = World::new();
+    let client = world.client();
+    let mut node = world.node("plant-a");
+    node.set("log.level", "debug").start().expect("daemon starts");
+    let mut sent = 0;
+    for suffixes in [&["-shm"][..], &[""], &["", "-shm"]] {
+        await_closed(&node);
+        let mut application = start_archiving_application(&node, suffixes);
+        // The first event meets a closed file, and the second follows an attempt to close it.
+        for is_first in [true, false] {
+            let attempts = node.log().matches(KEPT_OPEN).count();
+            writeln!(application.stdin.as_mut().expect("a pipe")).expect("the application runs");
+            sent += 1;
+            await_stored(&client, sent.., s(30));
+            if is_first && suffixes.contains(&"") {
+                await_eq("an attempt to close", true, s(30), || node.log().matches(KEPT_OPEN).count() > attempts);
+            }
+        }
+        assert!(application.wait().expect("the application ends").success(), "{suffixes:?}");
+    }
+    await_closed(&node);
+    assert_eq!(query_string(&node, "PRAGMA integrity_check"), "ok");
+    assert_eq!(query_i64(&node, "SELECT count(*) FROM outbox_events WHERE status = 'published'"), 6);
 }
 
 #[test]

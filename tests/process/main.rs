@@ -14,6 +14,7 @@ mod support;
 mod capture;
 mod chaos;
 mod classic;
+#[cfg(target_os = "linux")]
 mod closed_file;
 mod cluster;
 mod command_line;

@@ -6,6 +6,9 @@
 //!
 //! Nothing but the connections is closed. The actors, the leader's lock and the epoch stay as they are. A read that can be
 //! repeated, such as that of a periodic check, uses a connection without locks for as long as the file is unchanged.
+//!
+//! An application that has [lost its locks](lost_locks) relies on the daemon's. It can be recognized only while the daemon
+//! has no connection, so the connections are then opened again at once.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,6 +23,8 @@ use crate::platform::thread_cpu_time;
 use outboxd_store::sqlite::closed_file::{ClosedFile, FileState};
 use outboxd_store::sqlite::connection::{self, ConnectionSettings, FileIdentity};
 use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::lost_locks::{self, IndexLock};
+use outboxd_store::sqlite::orphaned_wal::has_frames;
 use outboxd_store::sqlite::wal::last_close::CLOSE_AFTER;
 use outboxd_store::suggestion::Target;
 
@@ -60,6 +65,15 @@ struct Closed {
     file: ClosedFile,
     /// Idle connections that take no lock and ignore the WAL.
     immutable: Mutex<Vec<Connection>>,
+}
+
+/// What an attempt to close the connections has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::database) enum Closing {
+    /// The connections are closed, or the attempt can be repeated at any time.
+    Ordinary,
+    /// A process uses the file without its locks, so the connections are open.
+    HasUnlockedUser,
 }
 
 /// Keeps the connections open until it is dropped.
@@ -183,31 +197,33 @@ impl Store {
 
     /// Closes the connections, unless the WAL has frames, another process has the file open, or a job has needed them
     /// recently.
-    pub(in crate::database) async fn close_if_unused(&self) -> Result<()> {
+    pub(in crate::database) async fn close_if_unused(&self) -> Result<Closing> {
         let is_due = self.0.usage.state.lock().is_unused();
         if !is_due {
-            return Ok(());
+            return Ok(Closing::Ordinary);
         }
         self.run_blocking("closing the database", Self::close_connections).await
     }
 
-    fn close_connections(&self) -> Result<()> {
+    fn close_connections(&self) -> Result<Closing> {
         let inner = &*self.0;
         let _transition = inner.usage.transition.lock();
-        let Some(file) = ClosedFile::new(self.path()) else { return Ok(()) };
+        let Some(file) = ClosedFile::new(self.path()) else { return Ok(Closing::Ordinary) };
         self.ensure_not_replaced()?;
         // A commit that has reached the file before its stamp was taken would never be reported.
         if !inner.watch_connection.has_seen(self.holders().header().commits) {
             self.wake_commit_watcher();
-            return Ok(());
+            return Ok(Closing::Ordinary);
         }
         let mut state = inner.usage.state.lock();
         if !state.is_unused() || self.is_open_elsewhere() {
-            return Ok(());
+            return Ok(Closing::Ordinary);
         }
-        state.phase = Phase::Closed(Arc::new(Closed { file, immutable: Mutex::default() }));
+        let closed = Arc::new(Closed { file, immutable: Mutex::default() });
+        state.phase = Phase::Closed(closed.clone());
         drop(state);
 
+        let _index = IndexLock::acquire(self.path());
         inner.complete_file.lock().take();
         inner.wal_file.lock().take();
         let pooled = [&inner.monitors, &inner.readers, &inner.writer].map(ConnectionPool::take_connections);
@@ -217,7 +233,11 @@ impl Store {
             let _ = conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
         }
         self.wake_commit_watcher();
-        Ok(())
+        if !lost_locks::has_unlocked_user(self.path()) {
+            return Ok(Closing::Ordinary);
+        }
+        self.open_connections(&closed.file, &inner.writer.settings)?;
+        Ok(Closing::HasUnlockedUser)
     }
 
     /// Returns whether the file is closed and another process may have committed.
@@ -250,6 +270,9 @@ impl Store {
         let inner = &*self.0;
         let path = self.path();
         let file_state = file.check()?;
+        // After any other change, the index may be that of the file before a migration in exclusive locking mode.
+        let is_index_current = file_state == FileState::Unchanged || has_frames(path);
+        let _index = is_index_current.then(|| IndexLock::replace_lost(path));
         let started = thread_cpu_time();
         let writer = connection::open_again(path, settings)?;
         let open_time = thread_cpu_time() - started;

@@ -8,6 +8,8 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
 use nix::unistd::{self, Gid};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 
@@ -73,6 +75,20 @@ pub fn process_name(pid: u32) -> Option<String> {
 pub(crate) fn group_list(user: &str, gid: u32) -> Option<Vec<u32>> {
     let groups = unistd::getgrouplist(&CString::new(user).ok()?, Gid::from_raw(gid)).ok()?;
     Some(groups.into_iter().map(Gid::as_raw).collect())
+}
+
+/// Takes or releases a shared lock on one byte, and returns whether that has succeeded.
+///
+/// The lock belongs to the open file description, so SQLite in this process takes it for the lock of another process.
+pub(crate) fn set_shared_lock(file: &File, byte: u64, is_held: bool) -> bool {
+    let lock = libc::flock {
+        l_type: if is_held { libc::F_RDLCK } else { libc::F_UNLCK } as _,
+        l_whence: libc::SEEK_SET as _,
+        l_start: byte as _,
+        l_len: 1,
+        l_pid: 0,
+    };
+    fcntl(file, FcntlArg::F_OFD_SETLK(&lock)).is_ok()
 }
 
 #[cfg(test)]

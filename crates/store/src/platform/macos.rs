@@ -46,6 +46,11 @@ pub(crate) fn is_open_for_writing(_: &File) -> Option<bool> {
     None
 }
 
+/// Takes no lock. Only a process that can [detect writers](is_open_for_writing) needs one.
+pub(crate) fn set_shared_lock(_: &File, _: u64, _: bool) -> bool {
+    false
+}
+
 /// Returns whether this process has the file open for writing. An entry of /dev/fd has the inode of its file, and the mode
 /// of its descriptor.
 pub(crate) fn is_written_by_this_process(path: &Path) -> bool {

@@ -19,7 +19,7 @@ use macos as os;
 pub(crate) use locks::{HeldLock, LockKind, conflicting_lock};
 pub use os::process_name;
 pub(crate) use os::{WriteWatch, is_open_for_writing, is_written_by, is_written_by_this_process};
-pub(crate) use os::{current_path, file_system, group_list, is_mounted_file};
+pub(crate) use os::{current_path, file_system, group_list, is_mounted_file, set_shared_lock};
 
 /// Whether one file can carry an `flock` and a POSIX record lock that do not conflict. On macOS they do.
 pub const LOCK_KINDS_ARE_INDEPENDENT: bool = !cfg!(target_os = "macos");

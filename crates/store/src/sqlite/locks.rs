@@ -24,7 +24,7 @@ const CHECKPOINT_LOCK: u64 = 121;
 const FIRST_READ_LOCK: u64 = 123;
 const READ_LOCKS: u64 = READ_MARKS as u64;
 /// The lock that a process holds for as long as it has the -shm file mapped.
-const MAPPED_LOCK: u64 = 128;
+pub(super) const MAPPED_LOCK: u64 = 128;
 /// The range of the database file that a WAL-mode connection keeps locked until it closes (sqlite.org/lockingv3.html).
 const SHARED_FIRST: u64 = 0x4000_0002;
 const SHARED_SIZE: u64 = 510;

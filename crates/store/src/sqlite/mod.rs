@@ -22,7 +22,7 @@ mod json_value;
 pub mod key_order;
 pub mod lock_file;
 pub mod locks;
-mod lost_locks;
+pub mod lost_locks;
 pub mod math;
 pub mod orphaned_wal;
 pub mod permissions;
