@@ -79,7 +79,7 @@ pub(crate) fn group_list(user: &str, gid: u32) -> Option<Vec<u32>> {
 
 /// Takes or releases a shared lock on one byte, and returns whether that has succeeded.
 ///
-/// The lock belongs to the open file description, so SQLite in this process takes it for the lock of another process.
+/// The lock belongs to the open file description, so SQLite in this process sees it as the lock of another process.
 pub(crate) fn set_shared_lock(file: &File, byte: u64, is_held: bool) -> bool {
     let lock = libc::flock {
         l_type: if is_held { libc::F_RDLCK } else { libc::F_UNLCK } as _,

@@ -1,7 +1,7 @@
 //! Recognizes a process that uses a WAL without SQLite's locks, before an ordinary connection is opened.
 //!
 //! A process loses its locks on a file when it reads that file without SQLite, for example to archive its directory.
-//! The next process that connects believes that it is the first, and truncates the -shm file, which the former has mapped.
+//! The next process that connects finds no lock, and truncates the -shm file while it is still mapped.
 
 use std::fs::File;
 use std::path::Path;
