@@ -393,7 +393,7 @@ Stop the daemon while you remove old effects. See docs/consuming/replay.md.
 ## capture add
   outboxd capture add orders --type order
   outboxd capture add order_lines --key order_id,line --type order-line --image both
-  outboxd capture add users --exclude password_hash
+  outboxd capture add users --exclude phone
   outboxd capture add users --columns name,age   Publish only these columns and the key
   outboxd capture add users --include api_key    Publish a withheld column
   outboxd capture add orders --refresh --skip-unchanged
@@ -401,7 +401,7 @@ Stop the daemon while you remove old effects. See docs/consuming/replay.md.
   outboxd capture add --all --backfill           Also emit events for the existing rows
   outboxd capture add orders --dry-run           Print the triggers without creating them
 
-Warnings about likely secrets and large values go to standard error.
+Columns that look like secrets are withheld until you include or exclude them.
 
 ## capture list
   outboxd capture list

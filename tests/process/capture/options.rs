@@ -32,11 +32,11 @@ fn add_all_reports_skipped_tables() {
         run(&node, "capture add orders --type order");
         let output = node.cli(&["capture", "add", "--all"]).expect("run command");
         let lines: Vec<&str> = output.stdout.lines().collect();
-        assert_eq!((output.code, lines.len()), (Some(0), 3), "{output:?}");
+        assert_eq!((output.code, lines.len()), (Some(0), 4), "{output:?}");
         assert!(lines[0].starts_with("log: skipped; log has no primary key"), "{output:?}");
         assert!(lines[1].starts_with("search: skipped; search is a virtual table"), "{output:?}");
-        assert_eq!(lines[2], "4 tables: 1 captured, 1 unchanged, 2 skipped");
-        assert!(output.stderr.contains("warning: users: ") && output.stderr.contains("password_hash"), "{output:?}");
+        assert!(lines[2].starts_with("users: captured; withheld as possible secrets: password_hash;"), "{output:?}");
+        assert_eq!(lines[3], "4 tables: 1 captured, 1 unchanged, 2 skipped");
 
         let again = run_json(&node, "capture add --all --skip-unchanged --refresh");
         let states: Vec<&Value> = again.as_array().expect("JSON array").iter().map(|table| &table["state"]).collect();
@@ -86,7 +86,8 @@ fn options_can_be_set_listed_and_cleared() {
 
     // When two flags conflict, the last one wins.
     run(&node, "capture add users --refresh --all-columns --no-follow --follow --no-skip-unchanged --no-by-name");
-    assert_eq!(options(), json!([[], true, false, false, []]));
+    assert_eq!(options(), json!([[], true, false, false, ["password_hash"]]));
+    run(&node, "capture add users --include password_hash");
     assert_eq!(updated("UPDATE users SET id = id")["password_hash"], "x");
 }
 
@@ -100,8 +101,9 @@ fn likely_secrets_and_large_values_cause_warnings() {
     open(&node).execute_batch(tables).expect("create schema");
     let warnings = |table: &str| node.cli(&["capture", "add", table]).expect("run command").stderr;
     let users = warnings("users");
-    assert!(users.contains("--exclude password_hash") && users.contains("--exclude photo"), "{users}");
-    let sessions = warnings("sessions");
+    assert!(users.contains("--exclude photo"), "{users}");
+    assert!(warnings("sessions").contains("add --include session_key to publish it"));
+    let sessions = node.cli(&["capture", "add", "sessions", "--key", "session_key"]).expect("run command").stderr;
     assert!(sessions.contains("session_key") && sessions.contains("subjects"), "{sessions}");
 
     let doctor = || {
@@ -113,9 +115,10 @@ fn likely_secrets_and_large_values_cause_warnings() {
     };
     let found = doctor();
     assert_eq!(found.len(), 3, "{found:?}");
-    for (finding, column) in found.iter().zip(["session_key", "password_hash", "photo"]) {
+    for (finding, column) in found.iter().zip(["session_key", "photo"]) {
         assert!(finding.contains(column) && finding.contains(r#""level":"warn""#), "{finding}");
     }
+    assert!(found[2].contains("withheld pending your review: password_hash"), "{found:?}");
     run(&node, "capture add users --refresh --exclude password_hash,photo");
     run(&node, "capture remove sessions");
     assert_eq!(doctor(), [""; 0]);

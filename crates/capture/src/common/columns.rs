@@ -1,10 +1,12 @@
 //! Decides what a capture publishes after the columns of its table have changed.
 //!
-//! A column that was excluded or withheld stays excluded or withheld after a rename. If such a column disappears while
-//! other columns appear, the new columns are withheld, because any of them may hold the values of the old column.
+//! A column that was excluded or withheld stays excluded or withheld after a rename. A new column is withheld if it may
+//! hold hidden values: if the table has excluded columns, if a withheld column has disappeared, or if the new column is
+//! computed from a hidden column.
 
+use super::derived::Inputs;
 use super::secrets::settings::SettingColumns;
-use super::secrets::{extends, may_be_secret, suggests_secret};
+use super::secrets::{extends, may_be_secret};
 use super::spec::{CaptureSpec, contains, lookup};
 
 /// The rules that decide which changes of columns reach the events.
@@ -12,8 +14,10 @@ use super::spec::{CaptureSpec, contains, lookup};
 pub(crate) struct ColumnPolicy<'a> {
     /// Whether added columns are published, and renamed columns are published under their new names.
     pub(crate) publishes_changes: bool,
-    /// Whether an added or renamed column is withheld if its name suggests a secret.
-    pub(crate) withholds_secrets: bool,
+    /// The inputs of the table's generated columns.
+    pub(crate) generated: &'a Inputs,
+    /// The columns of the table's primary key.
+    pub(crate) primary_key: &'a [String],
     /// The columns that are not withheld although their names suggest a secret.
     pub(crate) harmless: &'a [String],
     /// The columns that are withheld if they are new, whatever their names.
@@ -71,12 +75,17 @@ pub(crate) fn follow(
     let has_vanished =
         |column: &KnownColumn<'_>| !contains(current, column.last_name) && !contains(current, column.name);
     let hidden_has_vanished = known.iter().any(|column| column.role.is_hidden() && has_vanished(column));
-    let resembles_hidden = |column: &str| spec.exclude.iter().chain(&spec.retired).any(|name| extends(column, name));
-    let has_secret_name = if spec.declared.is_some() { may_be_secret } else { suggests_secret };
-    let looks_secret = |column: &str| has_secret_name(table, column) && !contains(policy.harmless, column);
-    let is_secret = |column: &str| policy.withholds_secrets && (looks_secret(column) || resembles_hidden(column));
-    let should_withhold =
-        |column: &str| is_secret(column) || policy.withholds_secrets && contains(policy.suspects, column);
+    let looks_secret = |column: &str| may_be_secret(table, column) && !contains(policy.harmless, column);
+    // The expression of a generated column shows where its values come from. A primary key has its values at once, so
+    // it is among the suspects if it is a copy. Any other column may be filled later.
+    let may_be_copy = |column: &str| {
+        let is_suspect = spec.has_exclusions() || spec.retired.iter().any(|name| extends(column, name));
+        is_suspect && !policy.generated.contains_key(column) && !contains(policy.primary_key, column)
+    };
+    let should_withhold = |column: &str| {
+        let is_suspect = looks_secret(column) || may_be_copy(column) || contains(policy.suspects, column);
+        is_suspect && !spec.is_chosen(column)
+    };
 
     let last_name = |name: &String| {
         let last = known.iter().find(|column| column.name == name).map_or(name.as_str(), |column| column.last_name);
@@ -92,6 +101,7 @@ pub(crate) fn follow(
         labels: Default::default(),
         former_names: Default::default(),
         secrets: spec.secrets.iter().map(|(name, evidence)| (last_name(name), *evidence)).collect(),
+        generated: policy.generated.clone(),
         former_settings: SettingColumns::after_migration(table, spec, current, last_name),
         ..spec.clone()
     };
@@ -109,7 +119,7 @@ pub(crate) fn follow(
                 ColumnRole::Published(column.clone())
             }
             ColumnRole::Published(label) if policy.publishes_changes && label != *column => {
-                if !is_key && is_secret(column) && !is_secret(&label) {
+                if !is_key && looks_secret(column) && !looks_secret(&label) && !spec.is_chosen(column) {
                     ColumnRole::Withheld
                 } else {
                     changes.renamed.push((label, column.clone()));
@@ -157,6 +167,10 @@ pub(crate) fn follow(
         allow_list
             .extend(spec.allow_list.iter().flatten().filter(|name| !contains(current, &last_name(name))).cloned());
     }
+    let computed = next.withhold_generated();
+    changes.added.retain(|column| !computed.contains(column));
+    changes.renamed.retain(|(_, column)| !computed.contains(column));
+    changes.withheld.extend(computed);
     (next, changes)
 }
 

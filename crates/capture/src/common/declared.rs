@@ -11,7 +11,7 @@ use super::plan::{TriggerGenerator, TriggerPlan};
 use super::secrets::{self, SecretRules, sample};
 use super::spec::{CaptureOptions, CaptureSpec, contains};
 pub use super::survey::{SURVEY, SkippedTable, Survey};
-use super::{fallback_key, table};
+use super::{derived, fallback_key, table};
 use outboxd_event::text::matches_pattern;
 use outboxd_store::schema;
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
@@ -27,6 +27,8 @@ pub(crate) struct CaptureSetup<'a> {
     /// The records of the existing external captures. `None` in the inline setup.
     pub(crate) external: Option<&'a [&'a CaptureSpec]>,
     pub(crate) rules: SecretRules,
+    /// The columns that the triggers of an earlier outbox have left out.
+    pub(crate) left_out: &'a [String],
 }
 
 /// The desired state, from the `[capture]` table of the configuration.
@@ -229,12 +231,11 @@ impl Declarations {
             None => table::resolve(conn, table, &spec, generate).or_else(|_| with_automatic_key())?,
         };
         if options.key.is_none()
-            && let Some(key) = plan.key.iter().find(|key| !key.is_rowid && contains(&spec.withheld, &key.name))
+            && let Some(key) = plan.secret_key(&spec.withheld)
         {
             return Err(StoreError::UnsupportedTable(format!(
-                "its key {0} may be a secret; to publish it, set include = [{0:?}] in a [[capture.table]] with name = \
-                 {table:?}",
-                key.name
+                "its key {key} may be a secret; to publish it, set include = [{key:?}] in a [[capture.table]] with \
+                 name = {table:?}"
             )));
         }
         spec.withheld.retain(|column| !contains(&spec.key, column));
@@ -273,6 +274,8 @@ impl Declarations {
     ) -> Result<CaptureSpec> {
         let mut spec = CaptureSpec::new(table, table::column_names(conn, table)?, table::is_pocketbase(conn)?);
         spec.is_external = setup.external.is_some();
+        spec.generated = derived::inputs(conn, table)?;
+        spec.declared = Some(Box::new(options.clone()));
         // Similar columns make a table a look-alike only until the table has a record or its own `[[capture.table]]`.
         let is_undecided = previous.is_none() && spec.is_external && !self.has_options(table);
         let empty_record = CaptureSpec::default();
@@ -303,7 +306,9 @@ impl Declarations {
         let should_withhold = |column: &&String| {
             secret_names.contains(column) && !was_screened(column)
                 || contains(&hidden, column)
+                || contains(setup.left_out, column)
                 || contains(&previous.withheld, column)
+                || contains(&previous.pending, column) && previous.has_exclusions()
                 || was_renamed(column)
         };
         if options.columns.is_none() {
@@ -328,7 +333,7 @@ impl Declarations {
         }
         let include = options.include.iter().flatten().filter(|name| contains(&spec.columns, name)).cloned().collect();
         let applied = CaptureOptions { table: table.into(), include: Some(include), ..options.clone() };
-        Ok(CaptureSpec { declared: Some(Box::new(options.clone())), ..spec.with_options(&applied)? })
+        spec.with_options(&applied)
     }
 }
 

@@ -96,7 +96,11 @@ pub(crate) fn hidden(spec: &CaptureSpec) -> Vec<String> {
 pub(crate) fn about_to_be_hidden(spec: &CaptureSpec, table: &str, declarations: &Declarations) -> Vec<String> {
     let is_new = |options: &CaptureOptions| spec.declared.as_deref().is_some_and(|applied| applied != options);
     let options = declarations.options_of_captured(table, spec).filter(is_new);
-    let new = options.and_then(|options| spec.clone().with_options(&options).ok());
+    let apply = |options: CaptureOptions| {
+        let declared = CaptureSpec { declared: Some(Box::new(options.clone())), ..spec.clone() };
+        declared.with_options(&options).ok()
+    };
+    let new = options.and_then(apply);
     new.map_or_else(Vec::new, |new| newly_hidden(spec, &new))
 }
 

@@ -12,6 +12,7 @@
 //! | `conflicts`, `row_json`, `metadata`, `cursor` | Generate SQL from a plan |
 //! | `trigger_sql`, `sqlite_limits` | Create triggers, within the limits of older SQLite versions |
 //! | `columns` | Decide what to publish after a schema change |
+//! | `derived` | Find the columns whose values come from hidden columns |
 //! | `secrets` | Guess which columns hold secrets |
 //! | `identity` | Decide whether a new table may be a captured table under another name |
 //! | `exclusion` | Record that a column must be removed from earlier events |
@@ -24,6 +25,7 @@ pub(crate) mod columns;
 pub(crate) mod conflicts;
 pub mod cursor;
 pub mod declared;
+pub(crate) mod derived;
 pub mod exclusion;
 pub(crate) mod fallback_key;
 pub(crate) mod fault;

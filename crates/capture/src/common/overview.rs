@@ -96,7 +96,7 @@ fn column(table: &str, spec: &CaptureSpec, name: &str) -> CapturedColumn {
 }
 
 fn withheld_reason(table: &str, spec: &CaptureSpec, name: &str) -> WithheldReason {
-    let may_be_secret_setting = spec.declared.is_some() && settings::is_value_column(name);
+    let may_be_secret_setting = spec.has_rules_for_rows() && settings::is_value_column(name);
     let evidence = spec.secrets.get(name);
     let has_secret_name = may_be_secret(table, name) || related::has_salt(name, &spec.columns);
     if evidence == Some(&Evidence::Value) {

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::conflicts::UniqueConstraint;
+use super::spec::contains;
 use outboxd_store::sqlite::sql_text::quote;
 
 /// A column of the key.
@@ -86,6 +87,11 @@ pub fn split_id(id: &str, length: usize) -> Option<Vec<String>> {
 pub(crate) type TriggerGenerator = fn(&TriggerPlan) -> Vec<(String, String)>;
 
 impl TriggerPlan {
+    /// Returns a column of the key that is among the `withheld` columns. A rowid is no secret, whatever its name.
+    pub(crate) fn secret_key(&self, withheld: &[String]) -> Option<&String> {
+        self.key.iter().find(|key| !key.is_rowid && contains(withheld, &key.name)).map(|key| &key.name)
+    }
+
     /// Returns the FROM and WHERE clauses that select the row with exactly this key, under the alias `x`.
     pub(crate) fn row(&self, key: &[String]) -> String {
         format!("FROM {} AS x WHERE {}", quote(&self.table), self.key_condition(key))

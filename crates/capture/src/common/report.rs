@@ -22,7 +22,7 @@ pub struct CaptureInfo {
     /// The allow-list, or empty.
     pub columns: Vec<String>,
     pub withheld: Vec<String>,
-    /// The published columns in which private keys or password hashes have been omitted from events.
+    /// The published columns in which secrets have been omitted from events.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub withheld_values: Vec<String>,
     /// For a declared capture, the columns that its events have.

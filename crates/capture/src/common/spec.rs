@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::derived::{self, Inputs};
 use super::plan::Image;
 use super::secrets::rows::Evidence;
 use super::secrets::settings::SettingColumns;
@@ -102,6 +103,16 @@ pub struct CaptureSpec {
     /// The names that renamed columns have had in events.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) former_names: BTreeMap<String, Vec<String>>,
+    /// The inputs of the generated columns.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) generated: Inputs,
+    /// Whether `capture add` has applied the rules for secrets. Earlier releases published every column whole, and
+    /// their captures keep doing so, because a copy may need the values.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_screened: bool,
+    /// The columns that `capture add --include` has named.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) included: Vec<String>,
     /// The options in the configuration that the record was made from. `None` if `capture add` made it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) declared: Option<Box<CaptureOptions>>,
@@ -143,11 +154,55 @@ impl CaptureSpec {
         lookup(&self.columns, column).into_iter().chain(self.labels.get(column)).chain(former)
     }
 
-    /// Returns whether the declaration names a column in `include`, `columns` or `key`.
+    /// Returns whether the rules for secrets in rows apply, unless the options turn them off.
+    pub(crate) fn has_rules_for_rows(&self) -> bool {
+        self.declared.is_some() || self.is_screened
+    }
+
+    /// Returns whether the operator has asked for a column by its name. The column need not exist yet.
     pub(crate) fn is_chosen(&self, column: &str) -> bool {
-        let Some(options) = &self.declared else { return false };
-        let mut lists = [&options.include, &options.columns, &options.key].into_iter().flatten();
-        lists.any(|list| self.names_of(column).any(|name| contains(list, name)))
+        let is_in =
+            |list: &Vec<String>| contains(list, column) || self.names_of(column).any(|name| contains(list, name));
+        match &self.declared {
+            Some(options) => [&options.include, &options.columns, &options.key].into_iter().flatten().any(is_in),
+            None => is_in(&self.included) || self.is_screened && self.allow_list.as_ref().is_some_and(is_in),
+        }
+    }
+
+    /// Updates `included` for the options of `capture add`.
+    pub(crate) fn remember_choices(&mut self, options: &CaptureOptions) {
+        let excluded = options.exclude.iter().flatten();
+        let revoked = Vec::from_iter(excluded.flat_map(|column| self.names_of(column)).cloned());
+        self.included.retain(|name| !contains(&revoked, name));
+        for name in options.include.iter().flatten() {
+            let Some(column) = lookup(&self.columns, name) else { continue };
+            let has_effect = self.is_screened || self.generated.contains_key(column);
+            if has_effect && !contains(&self.included, column) {
+                self.included.push(column.clone());
+            }
+        }
+    }
+
+    /// Returns whether the operator excludes columns. Any new column may then be a copy of an excluded column.
+    pub(crate) fn has_exclusions(&self) -> bool {
+        let declared = self.declared.as_ref().and_then(|options| options.exclude.as_ref());
+        !self.exclude.is_empty() || declared.is_some_and(|names| !names.is_empty())
+    }
+
+    /// Withholds the generated columns that are computed from an excluded or withheld column, and returns them.
+    pub(crate) fn withhold_generated(&mut self) -> Vec<String> {
+        if self.allow_list.is_some() || self.generated.is_empty() {
+            return Vec::new();
+        }
+        let mut hidden = [&self.exclude[..], &self.withheld].concat();
+        hidden.retain(|column| !self.publishes(column));
+        let is_exempt = |column: &str| contains(&self.key, column) || self.is_chosen(column);
+        let computed = derived::computed_from(&self.generated, &hidden, is_exempt);
+        self.pending.retain(|column| !computed.contains(column));
+        for column in &computed {
+            self.withhold(column);
+        }
+        computed
     }
 
     /// Adds a column to `withheld`, and keeps that list in the order of the table.
@@ -176,6 +231,9 @@ impl CaptureSpec {
     /// Returns the flags of `capture add` that produce the same events for `table` in another file.
     pub fn flags(&self, table: &str) -> Vec<String> {
         let hidden = [&self.exclude[..], &self.withheld].concat();
+        let is_included =
+            |column: &&String| self.allow_list.is_none() && self.publishes(column) && self.is_chosen(column);
+        let included = Vec::from_iter(self.columns.iter().filter(is_included).map(String::as_str));
         let image = match self.image {
             Image::After => None,
             Image::Both => Some("both".to_owned()),
@@ -186,6 +244,7 @@ impl CaptureSpec {
             ("--key", (!self.key_is_primary).then(|| self.key.join(","))),
             ("--image", image),
             ("--exclude", (!hidden.is_empty()).then(|| hidden.join(","))),
+            ("--include", (!included.is_empty()).then(|| included.join(","))),
             ("--columns", self.allow_list.as_ref().map(|allow_list| allow_list.join(","))),
         ];
         let switches =
@@ -240,6 +299,7 @@ impl CaptureSpec {
                 "{name} is both excluded and included; name it in one option only"
             )));
         }
+        self.withhold_generated();
         Ok(self)
     }
 
@@ -262,7 +322,7 @@ impl CaptureSpec {
         self.has_same_events(other)
             && (self.follow, self.by_name, self.allow_list.is_some())
                 == (other.follow, other.by_name, other.allow_list.is_some())
-            && (&self.exclude, &self.withheld) == (&other.exclude, &other.withheld)
+            && (&self.exclude, &self.withheld, &self.included) == (&other.exclude, &other.withheld, &other.included)
     }
 
     /// Returns true if both records produce the same events from the table's current columns.

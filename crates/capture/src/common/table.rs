@@ -253,8 +253,12 @@ pub(super) fn unique_constraints(
     uniques.into_iter().map(constraint).collect()
 }
 
+pub(crate) fn primary_key(conn: &Connection, table: &str) -> Result<Vec<String>> {
+    Ok(columns(conn, table)?.into_iter().filter(|column| column.pk > 0).map(|column| column.name).collect())
+}
+
 pub(crate) fn has_primary_key(conn: &Connection, table: &str) -> Result<bool> {
-    Ok(columns(conn, table)?.iter().any(|column| column.pk > 0))
+    Ok(!primary_key(conn, table)?.is_empty())
 }
 
 /// Returns the key that is used if the options name no key: the primary key, or else the shortest unique constraint

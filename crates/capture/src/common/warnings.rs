@@ -67,7 +67,7 @@ pub(crate) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
                      limit fails",
                     bytes / 1024
                 ),
-                remedy: Some(format!("to omit the column, run `{}`", exclude(spec, plan, &[name]))),
+                remedy: Some(format!("to omit the column, run `{}`", exclude(spec, &plan.table, &[name]))),
             });
         }
     }
@@ -93,12 +93,12 @@ pub(crate) fn about_indexes(plan: &TriggerPlan) -> Vec<ColumnWarning> {
 }
 
 /// Returns the command that excludes more columns.
-fn exclude(spec: &CaptureSpec, plan: &TriggerPlan, names: &[&str]) -> Suggestion {
+fn exclude(spec: &CaptureSpec, table: &str, names: &[&str]) -> Suggestion {
     let all: Vec<&str> = spec.exclude.iter().map(String::as_str).chain(names.iter().copied()).collect();
-    suggest!(CaptureAdd, plan.table, "--refresh", "--exclude", all.join(","))
+    suggest!(CaptureAdd, table, "--refresh", "--exclude", all.join(","))
 }
 
-/// Returns warnings about the published columns that may hold a secret. A column that the declaration names gets no
+/// Returns warnings about the published columns that may hold a secret. A column that the options name gets no
 /// warning, because the operator has chosen to publish it.
 pub(crate) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<ColumnWarning> {
     let table = &plan.table;
@@ -116,20 +116,30 @@ pub(crate) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &Trigge
     by_rows.extend(settings::columns_with_secrets(conn, table, spec));
     for column in spec.columns.iter().filter(|column| rows::is_judged(spec, column)) {
         if by_rows.contains(column) || spec.secrets.contains_key(column) {
-            warnings.push(about_secret_values(table, column));
+            warnings.push(about_secret_values(spec, table, column));
         }
     }
     warnings.extend(about_needless_withholding(conn, spec, table, &by_schema));
     warnings
 }
 
-fn about_secret_values(table: &str, column: &str) -> ColumnWarning {
+fn about_secret_values(spec: &CaptureSpec, table: &str, column: &str) -> ColumnWarning {
+    let choices = match spec.declared {
+        Some(_) => format!(
+            "in a [[capture.table]] with name = {table:?}, add the column to exclude to omit all its values, or to \
+             include to publish them all"
+        ),
+        None => format!(
+            "to omit all its values, run `{}`; to publish them all, run `{}`",
+            exclude(spec, table, &[column]),
+            suggest!(CaptureAdd, table, "--include", column)
+        ),
+    };
     ColumnWarning {
         is_advice: true,
         what: format!("some values of {column} may be secrets, so the events of their rows omit those values"),
         remedy: Some(format!(
-            "review the column, which may have other secrets that outboxd does not recognize; in a [[capture.table]] \
-             with name = {table:?}, add the column to exclude to omit all its values, or to include to publish them all"
+            "review the column, which may have other secrets that outboxd does not recognize; {choices}"
         )),
     }
 }
@@ -142,7 +152,7 @@ fn about_needless_withholding(
     by_schema: &[String],
 ) -> Option<ColumnWarning> {
     let mut columns = Vec::from_iter(spec.withheld.iter().filter(|column| !by_schema.contains(column)).cloned());
-    if columns.is_empty() {
+    if columns.is_empty() || spec.declared.is_none() {
         return None;
     }
     // Any other column is withheld because it may have the values of an excluded column.
@@ -195,7 +205,7 @@ fn about_secret_columns(
              keep publishing them",
             plan.table
         ),
-        None => format!("to omit them, run `{}`", exclude(spec, plan, &secrets)),
+        None => format!("to omit them, run `{}`", exclude(spec, &plan.table, &secrets)),
     };
     (!secrets.is_empty()).then_some(ColumnWarning::new(what, Some(remedy)))
 }

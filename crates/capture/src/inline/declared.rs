@@ -12,13 +12,13 @@ use crate::common::backfill::BackfillKind;
 use crate::common::declared::{CaptureSetup, Declarations, SkippedTable, Survey};
 use crate::common::plan::TriggerPlan;
 use crate::common::report::{CaptureResult, CaptureState};
-use crate::common::secrets::{SecretRules, rows};
+use crate::common::secrets::SecretRules;
 use crate::common::spec::{CaptureSpec, contains};
 use crate::common::table::{self, split_rejection};
 use crate::common::{exclusion, identity};
 use crate::inline::drift::Drift;
 use crate::inline::installed::InstalledTriggers;
-use crate::inline::{backfill, capture_of, install, record};
+use crate::inline::{backfill, capture_of, install, record, withholding};
 use outboxd_store::outbox::audit;
 use outboxd_store::schema::{self, meta};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
@@ -161,7 +161,7 @@ fn prepare(
         name,
         &options,
         existing.as_ref().map(|drift| &drift.spec),
-        CaptureSetup { external: None, rules },
+        CaptureSetup { external: None, rules, left_out: &[] },
         TriggerPlan::triggers,
     )?;
     table::check_rows(conn, &plan)?;
@@ -208,7 +208,8 @@ pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, nam
     audit::write(tx, actor, "capture add", &plan.table, &spec.to_json())?;
     let survey = Survey::read(tx)?;
     let sends_existing_rows = declarations.backfill || Survey::is_new(survey.as_ref(), name);
-    let reveals_values = existing.as_ref().is_some_and(|drift| rows::reveals_values(&drift.spec, &spec));
+    let reveals = |drift: &Drift| withholding::reveals_values(tx, &plan.table, &drift.spec, &spec);
+    let reveals_values = existing.as_ref().map_or(Ok(false), reveals)?;
     if has_missed || reveals_values || (existing.is_none() && sends_existing_rows) {
         meta::OWED_BACKFILL.of(&plan.table).set(tx)?;
     } else if existing.is_none() && Survey::has_missed_rows(survey.as_ref(), tx, name)? {

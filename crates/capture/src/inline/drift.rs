@@ -10,7 +10,7 @@ use crate::common::fault::{CaptureFault, Difference};
 use crate::common::plan::{Image, TriggerPlan};
 use crate::common::secrets::{SecretRules, harmless, related};
 use crate::common::spec::{CaptureSpec, contains};
-use crate::common::table;
+use crate::common::{derived, table};
 use outboxd_store::schema;
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::sql_text::{Token, tokens};
@@ -51,12 +51,15 @@ impl Drift {
         let rules = SecretRules::Current;
         let has_new_columns = recorded.columns != current || !recorded.pending.is_empty();
         let mut harmless = Vec::new();
-        if recorded.declared.is_some() && has_new_columns {
+        let mut primary_key = Vec::new();
+        if has_new_columns {
+            primary_key = table::primary_key(conn, &installed.table)?;
             harmless = harmless::columns(conn, &installed.table, &recorded, rules)?;
         }
         let policy = ColumnPolicy {
             publishes_changes: recorded.follow || is_operator || installed.is_empty(),
-            withholds_secrets: recorded.follow || !is_operator,
+            generated: &derived::inputs(conn, &installed.table)?,
+            primary_key: &primary_key,
             harmless: &harmless,
             suspects: &related::after_migration(conn, &installed.table, &recorded, &current, rules)?,
         };

@@ -9,7 +9,7 @@
 //! | `installed`, `drift`, `redefined`, `health` | Detect schema changes, and find the captures that need attention |
 //! | `install`, `recover` | Create the triggers, and recover a record that was lost |
 //! | `declared` | Apply the captures that the configuration declares |
-//! | `screen` | Find secrets in the events of declared captures |
+//! | `withholding`, `screen` | Decide which columns `capture add` withholds, and find secrets in events |
 //! | `backfill` | Write an event for every existing row |
 //! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
 //! | `views` | Describe the captures for the dashboard and for copies |
@@ -33,6 +33,7 @@ pub mod screen;
 pub mod sidecar;
 pub(crate) mod triggers;
 pub(super) mod views;
+mod withholding;
 
 use rusqlite::{Connection, Transaction};
 
@@ -80,12 +81,14 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
         Some(drift) => drift.plan(tx).map_or_else(|_| drift.spec.clone(), |(spec, _)| spec),
         None => CaptureSpec::new(&options.table, columns, table::is_pocketbase(tx)?),
     };
-    let (spec, plan) = table::resolve(tx, &options.table, &base.clone().with_options(options)?, TriggerPlan::triggers)?;
+    let wanted = withholding::apply_options(tx, options, &base, existing.is_none())?;
+    let (spec, plan) = withholding::resolve(tx, options, &base, &wanted)?;
     if existing.is_none() || spec.key != base.key {
         table::check_rows(tx, &plan)?;
     }
     let mut result = CaptureResult::new(&plan.table, &spec.aggregate_type, CaptureState::Captured, String::new());
     result.warnings = warnings::collect(tx, &spec, &plan);
+    let withheld = withholding::describe(&plan.table, &base, &spec);
     if let Some(drift) = &existing {
         let is_same = base.has_same_options(&spec) && spec.follow == drift.recorded.follow;
         if !is_same && !options.refresh && options.include.is_none() {
@@ -94,7 +97,7 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
                 plan.table
             )));
         }
-        let missed = drift.has_missed_changes(tx)?;
+        let missed = drift.has_missed_changes(tx)? || withholding::reveals_values(tx, &plan.table, &base, &spec)?;
         let before =
             table::trigger_plan(tx, &options.table, &base, TriggerPlan::triggers).unwrap_or_else(|_| plan.clone());
         let differences = drift.differences(&before);
@@ -109,10 +112,11 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
         let mut exposed = plan.columns.clone();
         exposed.retain(|column| plan.image != Image::Key && !base.publishes(column));
         let exposed = (!exposed.is_empty()).then(|| format!("newly published: {}", exposed.join(", ")));
-        result.detail = detail.into_iter().chain(exposed).collect::<Vec<_>>().join("; ");
+        result.detail = detail.into_iter().chain(exposed).chain(withheld).collect::<Vec<_>>().join("; ");
         result.missed = missed;
     } else {
-        result.detail = note_existing_events(tx, &spec.aggregate_type)?;
+        let notes = [withheld, note_existing_events(tx, &spec.aggregate_type)?];
+        result.detail = Vec::from_iter(notes.into_iter().flatten()).join("; ");
     }
     if dry_run {
         install::check_names(tx, existing.as_ref().map(|drift| drift.name.as_str()), &plan)?;
@@ -176,14 +180,14 @@ fn capture_of(conn: &Connection, table: &str, follow: bool) -> Result<Option<Dri
     Ok(None)
 }
 
-fn note_existing_events(conn: &Connection, aggregate_type: &str) -> Result<String> {
+fn note_existing_events(conn: &Connection, aggregate_type: &str) -> Result<Option<String>> {
     if !conn.exists("SELECT 1 FROM outbox_events WHERE aggregate_type = ?1", [aggregate_type]).step(STEP)? {
-        return Ok(String::new());
+        return Ok(None);
     }
-    Ok(format!(
+    Ok(Some(format!(
         "the outbox already has events of type {aggregate_type}, so the capture's versions continue above them; if \
          the application still writes events of this type, it must allow for the versions that the capture uses"
-    ))
+    )))
 }
 
 /// Brings captures up to date with their tables. If `tables` is empty, refreshes all captures, and skips each capture

@@ -1,4 +1,4 @@
-//! Checks the events of declared captures for secrets that only the values of a row reveal.
+//! Checks the events of captures for secrets that only the values of a row reveal.
 //!
 //! A trigger cannot apply the [rules](crate::common::secrets::rows). The relay therefore checks each event
 //! that it has read, and has the secrets removed by `erase::secrets` before it sends the event.
@@ -10,6 +10,7 @@ use foldhash::HashMap;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Transaction};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use serde_json::value::RawValue;
 use smol_str::SmolStr;
@@ -94,6 +95,9 @@ struct CapturedPayload<'a> {
 
 #[derive(Deserialize)]
 struct CaptureMember {
+    /// Distinguishes the member from one of the same name in an application's own event.
+    #[serde(rename = "table")]
+    _table: IgnoredAny,
     #[serde(default)]
     image: Image,
     #[serde(default)]

@@ -7,11 +7,14 @@
 //! | `related` | Judge a column by the other columns of its table, and by the secret keys that it refers to |
 //! | `settings` | Judge a value by the name of its row, in a table of names and values |
 //! | `values` | Judge a value by its form |
+//! | `embedded`, `json` | Find a secret inside a longer text, and inside JSON |
 //! | `rows` | Apply `settings` and `values` to the row of one event |
 //! | `name_lookup` | Find the name of a row whose event lacks that name |
 //! | `sample` | Judge a column by the rows that exist when the column is first captured |
 
+mod embedded;
 pub(crate) mod harmless;
+mod json;
 pub(crate) mod name_lookup;
 mod names;
 pub(crate) mod related;
@@ -24,7 +27,7 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::spec::CaptureSpec;
-pub(crate) use names::{extends, may_be_secret, suggests_secret, words};
+pub(crate) use names::{extends, may_be_secret, words};
 use outboxd_store::sqlite::error::Result;
 
 /// Which version of the rules applies.

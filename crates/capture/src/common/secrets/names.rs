@@ -1,8 +1,4 @@
 //! Guesses from its name whether a column holds a secret.
-//!
-//! There are two sets of rules. [`suggests_secret`] decides which added columns are withheld by a capture that was made
-//! with `capture add`. Its rules must not change, so that an upgrade does not change what such a capture publishes.
-//! [`may_be_secret`] has further rules, and is used for warnings and for declared captures.
 
 /// Words that suggest a secret.
 const WORDS: &[&str] = &[
@@ -96,7 +92,7 @@ const KNOWN: &[(&str, &str)] = &[
 ];
 
 /// Returns true if the names suggest that the column holds a password, a token or a similar secret.
-pub(crate) fn suggests_secret(table: &str, column: &str) -> bool {
+fn suggests_secret(table: &str, column: &str) -> bool {
     if KNOWN.contains(&(table, column)) {
         return true;
     }

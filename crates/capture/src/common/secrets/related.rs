@@ -1,12 +1,13 @@
 //! Finds the columns whose names are harmless by themselves, but which have a matching salt column or refer to a secret
 //! key.
 //!
-//! Only the schema is read. Values are not followed from one table to another.
+//! Values are not followed from one table to another.
 
 use rusqlite::Connection;
 
 use super::names::{may_be_secret, words};
 use super::{SecretRules, harmless};
+use crate::common::derived;
 use crate::common::spec::CaptureSpec;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
@@ -37,8 +38,8 @@ pub(crate) fn secret_columns(conn: &Connection, table: &str, rules: SecretRules)
     Ok(found)
 }
 
-/// Like [`secret_columns`], but reads nothing unless a declared capture has to decide about one of the `current`
-/// columns.
+/// Like [`secret_columns`], but also returns the new columns that have the values of a hidden column. Reads nothing
+/// unless the capture has to decide about one of the `current` columns.
 pub(crate) fn after_migration(
     conn: &Connection,
     table: &str,
@@ -46,8 +47,12 @@ pub(crate) fn after_migration(
     current: &[String],
     rules: SecretRules,
 ) -> Result<Vec<String>> {
-    let has_new_columns = spec.columns != current || !spec.pending.is_empty();
-    if spec.declared.is_some() && has_new_columns { secret_columns(conn, table, rules) } else { Ok(Vec::new()) }
+    if spec.columns == current && spec.pending.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut suspects = secret_columns(conn, table, rules)?;
+    suspects.extend(derived::copies_of_hidden(conn, table, spec, current));
+    Ok(suspects)
 }
 
 pub(super) fn is_integer(column: &ColumnInfo) -> bool {

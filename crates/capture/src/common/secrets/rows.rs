@@ -1,4 +1,4 @@
-//! Finds the secrets of a declared capture that only a row reveals.
+//! Finds the secrets of a capture that only a row reveals.
 //!
 //! [`RowRules`] checks the row of each event, and the event omits the values that are secrets. The result depends on no
 //! other row. The capture's record notes the columns of these values, so that `status` and `doctor` can name them.
@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::settings::{NameRules, SettingColumns};
 use super::{SecretRules, values};
+use crate::common::derived::{self, Inputs};
 use crate::common::plan::Image;
 use crate::common::spec::{CaptureSpec, contains};
 
@@ -62,8 +63,10 @@ impl Omitted {
 pub struct RowRules {
     settings: SettingColumns,
     names: NameRules,
-    /// The columns that are never omitted: the key, and the columns that the declaration names.
+    /// The columns that are never omitted: the key, and the columns that the operator has named.
     exempt: Vec<String>,
+    /// A generated value is omitted together with a value from which it is computed.
+    generated: Inputs,
 }
 
 impl RowRules {
@@ -80,7 +83,11 @@ impl RowRules {
         let SettingColumns { names, values } = SettingColumns::of(table, spec);
         let exempt = Vec::from_iter(spec.columns.iter().filter(|column| is_exempt(spec, column)).cloned());
         let settings = SettingColumns { names: labels(&names), values: labels(&values) };
-        Some(Self { settings, names: NameRules::of(table, spec, version), exempt: labels(&exempt) })
+        let mut generated = Inputs::new();
+        for (column, inputs) in &spec.generated {
+            generated.extend(spec.names_of(column).map(|label| (label.clone(), labels(inputs))));
+        }
+        Some(Self { settings, names: NameRules::of(table, spec, version), exempt: labels(&exempt), generated })
     }
 
     /// Exempts further columns.
@@ -126,21 +133,30 @@ impl RowRules {
             ValueRef::Text(_) | ValueRef::Blob(_) => has_secret_name || is_nameless,
         };
         let mut secrets = Vec::new();
-        for (label, value) in row {
+        for (label, value) in row.clone() {
             let is_secret = is_secret_setting(value) && contains(&self.settings.values, label)
                 || value.as_bytes().is_ok_and(values::contains_secret);
             if is_secret && !contains(&self.exempt, label) {
                 secrets.push(label.into());
             }
         }
+        if !secrets.is_empty() {
+            let mut computed = derived::computed_from(&self.generated, &secrets, |label| contains(&self.exempt, label));
+            computed.retain(|name| row.clone().any(|(label, value)| label == name && value != ValueRef::Null));
+            secrets.extend(computed);
+        }
         secrets
     }
 }
 
-/// Returns whether the rows of a capture are checked for secrets. They are not checked if the capture has an allow-list
-/// or was made with `capture add`, because the operator has then decided about every column.
+/// Returns whether the rows of a capture are checked for secrets. They are not checked if the capture has an allow-list,
+/// because the operator has then decided about every column.
 pub(crate) fn has_judged_rows(spec: &CaptureSpec) -> bool {
-    spec.image != Image::Key && spec.declared.as_ref().is_some_and(|options| options.columns.is_none())
+    let is_open = match &spec.declared {
+        Some(options) => options.columns.is_none(),
+        None => spec.is_screened && spec.allow_list.is_none(),
+    };
+    is_open && spec.image != Image::Key
 }
 
 fn is_exempt(spec: &CaptureSpec, column: &str) -> bool {

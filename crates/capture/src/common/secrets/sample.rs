@@ -37,6 +37,7 @@ pub(crate) fn judge_new_record(
         spec.withhold(&column);
         spec.secrets.insert(column, evidence);
     }
+    spec.withhold_generated();
 }
 
 /// Returns the `columns` that the table's rows show to be columns of secrets. Rows that cannot be read show nothing, as

@@ -106,7 +106,7 @@ impl SettingColumns {
         current: &[String],
         last_name: impl Fn(&String) -> String,
     ) -> Option<Box<Self>> {
-        if spec.declared.is_none() || spec.columns == current {
+        if !spec.has_rules_for_rows() || spec.columns == current {
             return spec.former_settings.clone();
         }
         let before = Self::of(table, spec);

@@ -1,4 +1,4 @@
-//! Recognizes private keys and password hashes by their form.
+//! Recognizes private keys, password hashes and passwords by their form.
 //!
 //! A form is listed only if no harmless value looks like it. For example, hexadecimal digests, certificates and public
 //! keys are not listed.
@@ -8,13 +8,14 @@ use std::sync::LazyLock;
 use memchr::memmem::Finder;
 use rusqlite::Connection;
 
+use super::{embedded, json};
 use outboxd_store::sqlite::sql_text::quote;
 
 /// How many rows at the start of a table are examined.
 pub(super) const SAMPLE_ROWS: u32 = 100;
 
-/// No recognized form is shorter.
-pub(crate) const MIN_BYTES: usize = 30;
+/// No private key or password hash is shorter.
+const MIN_BYTES: usize = 30;
 
 /// A longer value may contain a key, but is not a key by itself.
 pub(super) const MAX_KEY_BYTES: usize = 64 * 1024;
@@ -22,14 +23,14 @@ pub(super) const MAX_KEY_BYTES: usize = 64 * 1024;
 const MAX_HASH_BYTES: usize = 512;
 
 /// The shortest encoded digest or key: 128 bits in Base64.
-const MIN_ENCODED_BYTES: usize = 22;
+pub(super) const MIN_ENCODED_BYTES: usize = 22;
 
 /// How the private keys of BIND, PuTTY and age begin.
 const KEY_FILES: &[&str] = &["Private-key-format: v", "PuTTY-User-Key-File-", "AGE-SECRET-KEY-1"];
 
 /// How password hashes begin.
 #[rustfmt::skip]
-const HASH_SCHEMES: &[&str] = &[
+pub(super) const HASH_SCHEMES: &[&str] = &[
     // crypt(3) and the PHC string format
     "$1$", "$2a$", "$2b$", "$2x$", "$2y$", "$5$", "$6$", "$7$", "$gy$", "$y$",
     "$apr1$", "$argon2", "$bcrypt", "$pbkdf2", "$scrypt$", "$sha1$",
@@ -46,14 +47,23 @@ const PEM_START: &[u8] = b"-----BEGIN ";
 
 /// Returns whether a text or a blob is a private key or a password hash.
 fn is_secret(value: &[u8]) -> bool {
-    let text = value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value).trim_ascii();
+    let text = trimmed(value);
     let is_pem_file = text.starts_with(PEM_START) && pem_key_bodies(text).any(|body| !body.is_empty());
     is_pem_file || starts_with_any(text, KEY_FILES) || is_password_hash(text) || is_der_key(value)
 }
 
-/// Like [`is_secret`], but also finds a PEM key inside other text, such as JSON.
+/// Like [`is_secret`], but also finds a PEM key, a password hash or a URL with a password inside other text, and a
+/// secret member inside JSON.
 pub fn contains_secret(value: &[u8]) -> bool {
-    value.len() >= MIN_BYTES && (is_secret(value) || pem_key_bodies(value).any(has_key_material))
+    let has_key_or_hash =
+        || is_secret(value) || pem_key_bodies(value).any(has_key_material) || embedded::has_hash(value);
+    value.len() >= MIN_BYTES && has_key_or_hash()
+        || embedded::has_url_with_password(value)
+        || json::has_secret_member(trimmed(value))
+}
+
+fn trimmed(value: &[u8]) -> &[u8] {
+    value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value).trim_ascii()
 }
 
 /// Returns the `columns` that have a secret in one of the table's first rows. The result is empty if the rows cannot be

@@ -6,10 +6,11 @@ use rusqlite::{Connection, Transaction};
 
 use super::Marker;
 use super::emit_table::{self, EmitTable};
+use super::layout::{Entry, Layout};
 use super::row::digest;
 use super::triggers::{self, ESSENTIAL, PREFIX};
 use crate::common::table::split_rejection;
-use crate::common::trigger_sql;
+use crate::common::{plan, trigger_sql};
 use crate::external::log;
 use outboxd_store::schema::{self, captures::CAPTURE_TRIGGER_PREFIX};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
@@ -149,6 +150,22 @@ impl TableObjects {
     /// See [`triggers::renamed_columns`].
     pub(crate) fn renamed_columns(&self) -> Vec<(String, String)> {
         self.ours().flat_map(|(name, sql)| triggers::renamed_columns(name, sql)).collect()
+    }
+
+    /// Returns the latest names of the columns that the triggers know, but do not log.
+    pub(crate) fn unlogged_columns(&self) -> Vec<String> {
+        let sql_of = |kind| self.ours().find(|(name, _)| triggers::is_of_kind(name, kind)).map(|(_, sql)| sql);
+        let (Some(insert), Some(delete)) = (sql_of("insert"), sql_of("delete")) else { return Vec::new() };
+        let is_key = |column: &str| delete.contains(&plan::column("OLD", column));
+        let is_logged =
+            |(original, latest): &(String, String)| triggers::logs_value(insert, original) || is_key(latest);
+        self.renamed_columns().into_iter().filter(|names| !is_logged(names)).map(|(_, latest)| latest).collect()
+    }
+
+    /// Returns whether the triggers write log rows of this layout.
+    pub(crate) fn has_layout(&self, layout: &Layout) -> bool {
+        let op = format!("SELECT {},", layout.op(Entry::Deleted));
+        self.ours().any(|(_, sql)| sql.contains(&op))
     }
 }
 

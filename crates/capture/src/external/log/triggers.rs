@@ -86,6 +86,13 @@ pub(crate) fn renamed_columns(name: &str, sql: &str) -> Vec<(String, String)> {
     original.into_iter().zip(crate::common::trigger_sql::tracked_columns(sql)).collect()
 }
 
+/// Returns whether an installed trigger logs the value of a column that had this name when the trigger was created.
+/// The result is false for a column of the key, which has no placeholder.
+pub(super) fn logs_value(sql: &str, column: &str) -> bool {
+    let placeholder = format!("{DROPPED} {}", quote(column));
+    sql.match_indices(&placeholder).any(|(at, _)| !sql[at + placeholder.len()..].starts_with('"'))
+}
+
 /// Returns the name and the statement of each trigger. `has_triggers` is true if the application has its own triggers
 /// on the table.
 pub(crate) fn generate(

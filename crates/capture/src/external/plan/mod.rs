@@ -6,6 +6,7 @@
 //! | `newcomers` | Recognize a captured table under a new name, or hold a new table back |
 //! | `shared_rows` | Find out whether a new table has the rows of a captured table |
 //! | `renames` | Keep a hidden column hidden if no trigger has tracked its name |
+//! | `takeover` | Keep a column hidden that the triggers of an earlier outbox have left out |
 //! | `captures` | Decide the new record, the triggers and the comparison of one table |
 //! | `missing` | Report the declared tables that do not exist, and retire the records that no table has claimed |
 //! | `queries` | Plan the declared queries, and the triggers of the tables that only queries read |
@@ -19,6 +20,7 @@ mod queries;
 mod renames;
 mod shared_rows;
 mod tables;
+mod takeover;
 
 use std::collections::BTreeMap;
 

@@ -207,9 +207,11 @@ impl<'a> Planner<'a> {
             return Ok(LoggedTable { plan, layout: *layout, spec });
         }
         let known = former.and_then(|query| query.input(name));
-        let followed = known.map(|input| self.follow(name, &input.spec, rules)).transpose()?;
+        let followed = known.map(|input| self.follow(name, &input.spec, None, rules)).transpose()?;
         let others = Vec::from_iter(self.state.table_records().map(|(_, record)| &record.spec));
-        let setup = CaptureSetup { external: Some(&others), rules };
+        let options = self.given.declarations.options_of(name).unwrap_or_default();
+        let left_out = if self.given.is_takeover { self.left_out_by_triggers(name, &options)? } else { Vec::new() };
+        let setup = CaptureSetup { external: Some(&others), rules, left_out: &left_out };
         let spec = self.given.declarations.for_query(self.conn, name, followed, setup)?;
         let plan = table::plan_for_key(self.conn, name, sample_triggers)?;
         Ok(LoggedTable { layout: Layout::of(&plan, false).id, plan, spec })

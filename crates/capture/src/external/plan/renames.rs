@@ -30,9 +30,34 @@ pub(super) fn possibly_hidden(spec: &CaptureSpec, current: &[String]) -> Vec<Str
     found
 }
 
+/// Returns the `current` columns that an excluded or withheld column may have replaced, although no name has moved.
+///
+/// After `DROP note` and `RENAME phone TO note`, the schema is the same as after `DROP phone`, if the two columns were
+/// adjacent. Only the values can tell the two migrations apart.
+pub(super) fn possibly_replaced(spec: &CaptureSpec, current: &[String]) -> Vec<String> {
+    let migration = Migration { old: &spec.columns, new: current };
+    let is_hidden = |name: &str| contains(&spec.exclude, name) || contains(&spec.withheld, name);
+    let mut found = Vec::new();
+    for (index, _) in spec.columns.iter().enumerate().filter(|(_, name)| is_hidden(name) && !contains(current, name)) {
+        if migration.vanished() == 1 && migration.has_new_name_at(index) {
+            continue;
+        }
+        let places = index.saturating_sub(migration.vanished())..=index;
+        found.extend(places.filter_map(|place| current.get(place)).cloned());
+    }
+    found.retain(|name| contains(&spec.columns, name) && !contains(&spec.key, name));
+    found
+}
+
 impl Migration<'_> {
     fn vanished(&self) -> usize {
         self.old.iter().filter(|name| !contains(self.new, name)).count()
+    }
+
+    /// Returns whether the column at `index` was renamed. ADD COLUMN cannot put a new name before an old one.
+    fn has_new_name_at(&self, index: usize) -> bool {
+        let Some([name, later @ ..]) = self.new.get(index..) else { return false };
+        !contains(self.old, name) && later.iter().any(|name| contains(self.old, name))
     }
 
     /// Returns whether the old column at `index` may have the name `candidate` now.

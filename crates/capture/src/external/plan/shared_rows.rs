@@ -1,4 +1,4 @@
-//! Finds out whether a new table has the rows of a captured table. Reads only.
+//! Finds out whether a table has the rows of a captured table, and whether a column has kept its values. Reads only.
 
 use std::collections::BTreeMap;
 
@@ -22,6 +22,9 @@ use outboxd_store::sqlite::values::text;
 
 /// How many rows of a new table are compared with the rows of a captured table.
 const SAMPLE_ROWS: usize = 100;
+
+/// How many rows are read to find values of one column, which may be empty in most rows.
+const MAX_SEARCHED_ROWS: usize = 10_000;
 
 /// Fewer equal ids are no evidence by themselves, because most tables have the ids 1, 2 and 3.
 const MIN_IDS: usize = 10;
@@ -47,12 +50,10 @@ impl SharedRows {
         (capture, record): (i64, &Record),
         layout: &Layout,
     ) -> Result<Self> {
-        const HASH: &str = "SELECT hash FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2";
         let mut shared = Self::default();
-        for row in first_rows(application, table, record, layout) {
+        for row in first_rows(application, table, record, layout, SAMPLE_ROWS) {
             shared.rows += 1;
-            let hash = own.fetch_optional(HASH, (capture, row::text(&row.id)), |found| found.get::<_, i64>(0));
-            let Some(hash) = hash.step(READ)? else { continue };
+            let Some(hash) = stored_hash(own, capture, &row)? else { continue };
             let lacks_column = row.values.iter().any(|value| row::is_absent(value.as_value()));
             if hash == row.hash && !lacks_column {
                 shared.equal += 1;
@@ -73,11 +74,57 @@ impl SharedRows {
     }
 }
 
+/// Returns whether `column` has the values that the capture has stored for the table's first rows.
+///
+/// The application may have changed some rows meanwhile, so the majority decides. An empty value that is unchanged is no
+/// evidence, because any column can have it.
+pub(super) fn has_kept_values(
+    application: &Connection,
+    own: &Connection,
+    table: &str,
+    (capture, record): (i64, &Record),
+    layout: &Layout,
+    column: &str,
+) -> Result<bool> {
+    let label = record.spec.labels.get(column).map_or(column, String::as_str);
+    let Some(index) = layout.labels().iter().position(|known| known.eq_ignore_ascii_case(label)) else {
+        return Ok(false);
+    };
+    let rows = first_rows(application, table, record, layout, MAX_SEARCHED_ROWS);
+    let is_empty =
+        |row: &Row| matches!(row.values[index].as_value(), ValueRef::Null | ValueRef::Integer(0) | ValueRef::Text([]));
+    let mut kept = 0;
+    let mut changed = 0;
+    for row in &rows {
+        let Some(hash) = stored_hash(own, capture, row)? else { continue };
+        let value = &row.values[index];
+        let is_sent = |data: String| sent_value(&members(&data), layout.label(index)).as_ref() == Some(value);
+        if hash != row.hash && !last_data(own, layout, row)?.is_some_and(is_sent) {
+            changed += 1;
+        } else if !is_empty(row) {
+            kept += 1;
+        }
+        if kept + changed >= SAMPLE_ROWS {
+            break;
+        }
+    }
+    if kept + changed > 0 {
+        return Ok(kept > changed);
+    }
+    let next_row = format!("SELECT 1 FROM {} NOT INDEXED LIMIT 1 OFFSET {}", quote(table), rows.len());
+    Ok(rows.iter().all(is_empty) && !application.exists(&next_row, []).step(READ)?)
+}
+
+fn stored_hash(own: &Connection, capture: i64, row: &Row) -> Result<Option<i64>> {
+    const SQL: &str = "SELECT hash FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2";
+    own.fetch_optional(SQL, (capture, row::text(&row.id)), |found| found.get(0)).step(READ)
+}
+
 /// Reads the first rows of `table` in the layout of a captured table. If `table` lacks a captured column but has the same
 /// number of columns, the column at the same position is read instead, since it may have been renamed.
 ///
 /// A row that cannot be read is no evidence, and must not stop the other tables.
-fn first_rows(application: &Connection, table: &str, record: &Record, layout: &Layout) -> Vec<Row> {
+fn first_rows(application: &Connection, table: &str, record: &Record, layout: &Layout, limit: usize) -> Vec<Row> {
     let current = schema::columns(application, table).unwrap_or_default();
     let former = &record.spec.columns;
     let column = |label: &String| match former.iter().position(|column| column == label) {
@@ -88,7 +135,7 @@ fn first_rows(application: &Connection, table: &str, record: &Record, layout: &L
         _ => format!("x.{}", quote(label)),
     };
     let columns = Vec::from_iter(layout.labels().iter().map(column)).join(", ");
-    let sql = format!("SELECT {columns} FROM {} AS x NOT INDEXED LIMIT {SAMPLE_ROWS}", quote(table));
+    let sql = format!("SELECT {columns} FROM {} AS x NOT INDEXED LIMIT {limit}", quote(table));
     let Ok(mut select) = application.prepare(&sql) else { return Vec::new() };
     let mut found = select.raw_query();
     let mut rows = Vec::new();
@@ -115,8 +162,16 @@ fn last_data(own: &Connection, layout: &Layout, row: &Row) -> Result<Option<Stri
     own.fetch_optional(SQL, (layout.aggregate_type(), row::text(&row.id)), read).step(READ)
 }
 
+fn members(data: &str) -> BTreeMap<String, &RawValue> {
+    serde_json::from_str(data).unwrap_or_default()
+}
+
+fn sent_value<'a>(members: &BTreeMap<String, &'a RawValue>, label: &str) -> Option<SqlValue<'a>> {
+    SqlValue::decode(members.get(label)?.get(), None)
+}
+
 fn is_similar(layout: &Layout, row: &Row, data: &str) -> bool {
-    let sent: BTreeMap<String, &RawValue> = serde_json::from_str(data).unwrap_or_default();
+    let sent = members(data);
     let mut compared = 0;
     let mut equal = 0;
     for (label, value) in layout.labels().iter().zip(&row.values).skip(layout.key_len()) {
@@ -125,7 +180,7 @@ fn is_similar(layout: &Layout, row: &Row, data: &str) -> bool {
         if is_common || row::is_absent(value.as_value()) || !identity::is_distinctive(&label) {
             continue;
         }
-        let sent = sent.get(label).and_then(|json| SqlValue::decode(json.get(), None));
+        let sent = sent_value(&sent, label);
         compared += 1;
         equal += usize::from(sent.as_ref() == Some(value));
     }

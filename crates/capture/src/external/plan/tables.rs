@@ -1,14 +1,14 @@
 //! Matches each declared table with its record, and applies the table's options to its current columns.
 
-use super::{Planner, renames};
+use super::{Planner, renames, shared_rows};
 use crate::common::columns::{self, ColumnPolicy};
 use crate::common::declared::{CaptureSetup, SkippedTable};
-use crate::common::fallback_key;
 use crate::common::identity::{self, Hold};
 use crate::common::plan::TriggerPlan;
 use crate::common::secrets::{SecretRules, harmless, related, rows};
 use crate::common::spec::{CaptureOptions, CaptureSpec, contains};
 use crate::common::table::{self, split_rejection};
+use crate::common::{derived, fallback_key};
 use crate::external::changes::compare::Scanner;
 use crate::external::log::triggers::{self, sample_triggers};
 use crate::external::store::comparison::{Comparison, Purpose};
@@ -54,7 +54,8 @@ impl<'a> Planner<'a> {
             }
             return Ok(());
         }
-        let followed = previous.map(|(_, record)| self.follow(name, &record.spec, self.secret_rules(name))).transpose();
+        let followed =
+            previous.map(|(_, record)| self.follow(name, &record.spec, previous, self.secret_rules(name))).transpose();
         let followed = split_rejection(followed)?.unwrap_or_default();
         let has_begun = previous.is_some_and(|(_, record)| record.has_begun);
         let needs_new_key = previous.is_some_and(|(_, record)| record.needs_new_key);
@@ -167,8 +168,15 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns `spec` updated for the columns that were added, dropped or renamed in its table.
-    pub(super) fn follow(&self, name: &str, spec: &CaptureSpec, rules: SecretRules) -> Result<CaptureSpec> {
+    /// Returns `spec` updated for the columns that were added, dropped or renamed in its table. `capture` is the
+    /// capture that has hashes of the table's rows, if there is one.
+    pub(super) fn follow(
+        &self,
+        name: &str,
+        spec: &CaptureSpec,
+        capture: Option<(i64, &Record)>,
+        rules: SecretRules,
+    ) -> Result<CaptureSpec> {
         let objects = self.schema.of(name);
         let renamed = objects.renamed_columns();
         let last_name =
@@ -185,13 +193,20 @@ impl<'a> Planner<'a> {
         }
         let policy = ColumnPolicy {
             publishes_changes: spec.follow || is_rebuilt,
-            withholds_secrets: true,
+            generated: &derived::inputs(self.conn, name)?,
+            primary_key: &table::primary_key(self.conn, name)?,
             harmless: &harmless::columns(self.conn, name, spec, rules)?,
             suspects: &suspects,
         };
         let (mut followed, _) = columns::follow(spec, name, &current, &last_names, policy);
         if !self.state.cursor.follows_log() {
-            for column in renames::possibly_hidden(spec, &current) {
+            let mut suspects = renames::possibly_hidden(spec, &current);
+            for column in renames::possibly_replaced(spec, &current) {
+                if followed.publishes(&column) && !self.has_kept_values(name, capture, &column)? {
+                    suspects.push(column);
+                }
+            }
+            for column in suspects {
                 if followed.publishes(&column) {
                     followed.withheld.push(column);
                 }
@@ -200,7 +215,15 @@ impl<'a> Planner<'a> {
         for column in rows::about_to_be_withheld(&followed) {
             followed.withhold(&column);
         }
+        followed.withhold_generated();
         Ok(followed)
+    }
+
+    /// Returns whether the stored rows of a capture show that `column` is still the column that they were read from.
+    fn has_kept_values(&self, name: &str, capture: Option<(i64, &Record)>, column: &str) -> Result<bool> {
+        let Some((id, record)) = capture else { return Ok(false) };
+        let Some(layout) = self.state.layouts.get(&record.layout) else { return Ok(false) };
+        shared_rows::has_kept_values(self.conn, self.newcomers.own, name, (id, record), layout, column)
     }
 
     /// Applies a table's options, and checks that the table can be captured.
@@ -219,7 +242,8 @@ impl<'a> Planner<'a> {
             )));
         }
         let others = Vec::from_iter(self.state.records.values().map(|record| &record.spec));
-        let setup = CaptureSetup { external: Some(&others), rules };
+        let left_out = if previous.is_none() { self.left_out_by_triggers(name, options)? } else { Vec::new() };
+        let setup = CaptureSetup { external: Some(&others), rules, left_out: &left_out };
         let (spec, plan) =
             self.given.declarations.resolve(self.conn, name, options, previous, setup, sample_triggers)?;
         let records = self.captures.iter().map(|capture| &capture.record).chain(self.unmatched.values().copied());

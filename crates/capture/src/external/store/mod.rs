@@ -49,8 +49,9 @@ pub const CURSOR: Key<Json<Cursor>> = meta::CAPTURE_CURSOR.typed();
 ///
 /// Under version 0, a table needed a primary key or a unique constraint on NOT NULL columns, and hashes included the
 /// values of virtual columns. Under version 1, rows were examined for secrets only when a table was declared. Up to
-/// version 2, the [former rules](crate::common::secrets::SecretRules::Former) for secrets applied.
-pub(crate) const RULES: u32 = 3;
+/// version 2, the [former rules](crate::common::secrets::SecretRules::Former) for secrets applied. Up to version 3, a
+/// generated column was published even if it was computed from a hidden column.
+pub(crate) const RULES: u32 = 4;
 
 /// The file that is captured, and the settings that apply to the whole file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -138,7 +138,10 @@ fn excluded_column_leaves_the_unsent_events_under_its_former_names_too() {
 
 #[test]
 fn removal_of_a_capture_with_a_secret_key_says_how_to_drop_its_pending_events() {
-    let mut file = TestDb::captured("CREATE TABLE t (token TEXT PRIMARY KEY)", &of("t"));
+    let mut file = TestDb::captured(
+        "CREATE TABLE t (token TEXT PRIMARY KEY)",
+        &CaptureOptions { include: names(&["token"]), ..of("t") },
+    );
     file.run("INSERT INTO t VALUES ('secret')");
     let removed = file.change(|tx| outboxd_capture::inline::remove(tx, "test", "t", false, false)).unwrap();
     assert!(removed.detail.contains("events discard --pending --type 't.*'"), "{}", removed.detail);

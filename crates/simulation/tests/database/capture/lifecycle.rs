@@ -158,6 +158,8 @@ fn exclusions_persist_and_affect_no_other_column() {
     assert_eq!((only(&file).state, only(&file).exclude), (DriftState::Ok, vec!["passwordHash".to_owned()]));
     file.run("ALTER TABLE t ADD COLUMN more");
     file.change(|tx| capture::inline::refresh(tx, "uid 1", &[])).unwrap();
+    assert_eq!(only(&file).withheld, ["more"], "it may be a copy of the excluded column");
+    file.add(&CaptureOptions { include: Some(vec!["more".into()]), ..of("t") }).unwrap();
     file.run("INSERT INTO t VALUES ('a', 1, 'secret', 2, 3)");
     assert_eq!(file.data(), [json!({"id": "a", "total": 1, "price": 2, "more": 3})]);
 }

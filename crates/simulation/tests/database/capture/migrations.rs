@@ -89,8 +89,11 @@ fn every_kind_of_change_is_followed() {
 fn values_written_to_an_added_column_before_the_update_count_as_missed() {
     for (write, missed) in [("UPDATE t SET nick = 'fox'", false), ("UPDATE t SET plan = 'pro'", true)] {
         let migration = format!("ALTER TABLE t ADD plan TEXT DEFAULT 1; ALTER TABLE t ADD town; {write}");
-        let mut followed = excluding_salary();
-        let mut refreshed = excluding_salary();
+        let [mut followed, mut refreshed] = [(); 2].map(|()| {
+            let file = TestDb::captured(PEOPLE, &of("t"));
+            file.run("INSERT INTO t VALUES (1, 'owl', NULL, NULL)");
+            file
+        });
         followed.run(&migration);
         let done = followed.follow().remove(0);
         assert_eq!(capture::inline::has_unsent_values(&followed.conn, &done).unwrap(), missed, "{write}");

@@ -8,6 +8,7 @@ mod events;
 mod exclusion;
 mod gaps;
 mod harmless;
+mod hidden_values;
 mod identity;
 mod keys;
 pub(crate) mod kinds;
@@ -24,6 +25,7 @@ mod random_queries;
 mod read_only;
 mod rejections;
 mod resets;
+mod secret_defaults;
 mod secret_names;
 mod secret_rows;
 mod secrets;
@@ -92,6 +94,12 @@ impl TestDb {
 
     fn add(&mut self, definition: &CaptureOptions) -> Result<capture::CaptureResult, StoreError> {
         self.change(|tx| capture::inline::add(tx, "uid 1", definition, false))
+    }
+
+    /// Makes the capture of a release whose `capture add` published the `secrets` too.
+    fn add_as_earlier_release(&mut self, definition: &CaptureOptions, secrets: &[&str]) {
+        self.add(&CaptureOptions { include: names(secrets), ..definition.clone() }).unwrap();
+        self.run("UPDATE outboxd_captures SET spec = json_remove(spec, '$.is_screened', '$.included')");
     }
 
     fn captured(tables: &str, definition: &CaptureOptions) -> Self {

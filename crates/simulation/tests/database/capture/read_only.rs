@@ -75,9 +75,11 @@ fn excluded_column_stays_out_under_any_new_name() {
         (&["DROP a", "RENAME phone TO contact", "ADD phone"], &["contact"]),
         (&["RENAME a TO memo", "RENAME phone TO a"], &["memo", "a"]),
         (&["RENAME phone TO x", "RENAME a TO phone", "RENAME x TO a"], &["a"]),
-        (&["RENAME a TO title", "ADD c"], &[]),
+        (&["RENAME a TO title", "ADD c"], &["title", "c"]),
         (&["DROP a"], &[]),
-        (&["DROP phone"], &[]),
+        (&["DROP a", "RENAME phone TO a"], &["a", "city"]),
+        // The only row changes too, so no hash shows that this is not the previous case.
+        (&["DROP phone"], &["a", "city"]),
     ] {
         let mut file = Kind::ReadOnly.captured(USERS, &CaptureOptions { exclude: names(&["phone"]), ..of("t") });
         steps.iter().for_each(|step| file.run(&format!("ALTER TABLE t {step}")));
@@ -92,9 +94,10 @@ fn excluded_column_stays_out_under_any_new_name() {
 #[test]
 fn change_that_the_event_does_not_carry_is_still_noticed() {
     const DERIVED: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, a, twice AS (2 * a)); INSERT INTO t VALUES (1, 1)";
-    for options in
-        [CaptureOptions { exclude: names(&["a"]), ..of("t") }, CaptureOptions { image: Some(Image::Key), ..of("t") }]
-    {
+    for options in [
+        CaptureOptions { exclude: names(&["a"]), include: names(&["twice"]), ..of("t") },
+        CaptureOptions { image: Some(Image::Key), ..of("t") },
+    ] {
         let file = Kind::ReadOnly.captured(DERIVED, &options);
         file.run("UPDATE t SET a = 2");
         assert_eq!(file.history(), ["t.updated 1 1"]);

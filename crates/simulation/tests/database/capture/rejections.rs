@@ -80,6 +80,8 @@ fn likely_secrets_large_values_and_nullable_keys_get_a_warning() {
          CREATE TABLE logins (session_key TEXT PRIMARY KEY, at)",
     );
     let wanted = CaptureOptions { key: names(&["mail"]), exclude: names(&["note"]), ..of("users") };
+    file.add_as_earlier_release(&wanted, &["password_hash"]);
+    file.add_as_earlier_release(&of("logins"), &["session_key"]);
     let warnings = [file.add(&wanted).unwrap().warnings, file.add(&of("logins")).unwrap().warnings].concat();
     let expected = ["mail allows NULL", "--exclude note,password_hash`", "photo adds 200 KiB", "shows in subjects"];
     assert_eq!((warnings.len(), super::warnings(&file.conn).len()), (4, 4), "{warnings:?}");

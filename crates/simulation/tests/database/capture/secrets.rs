@@ -1,4 +1,4 @@
-//! Secrets that only the table's name or its rows reveal: a declared capture withholds them, and `capture add` warns.
+//! Secrets that only the table's name or its rows reveal: a capture withholds them.
 
 use outboxd_admin::erase::secrets::FlaggedEvents;
 use outboxd_capture::declared::{Declarations, Survey};
@@ -186,10 +186,11 @@ fn value_that_replaces_a_secret_is_sent() {
 }
 
 #[test]
-fn allow_list_and_capture_add_publish_any_value() {
+fn allow_list_publishes_any_value() {
     let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, h)";
-    let listed = ALL_KINDS.map(|kind| declared(kind, table, &CaptureOptions { columns: names(&["h"]), ..of("t") }));
-    for mut file in listed.into_iter().chain([TestDb::captured(table, &of("t"))]) {
+    let options = CaptureOptions { columns: names(&["h"]), ..of("t") };
+    let listed = ALL_KINDS.map(|kind| declared(kind, table, &options));
+    for mut file in listed.into_iter().chain([TestDb::captured(table, &options)]) {
         file.run(&format!("INSERT INTO t VALUES (1, '{HASH}')"));
         assert_eq!(sent(&mut file), [json!({"id": 1, "h": HASH})]);
     }
@@ -271,13 +272,23 @@ fn excluded_column_stays_private_when_its_table_replaces_another() {
 }
 
 #[test]
-fn capture_add_only_warns_even_about_added_columns() {
+fn capture_add_withholds_them() {
     let mut file = file(&format!("{SETTINGS}{SECRET_SETTING}{TOKENS}"));
     for (table, column) in [("api_tokens", "key_hash"), ("settings", "setting_value")] {
+        let added = file.add(&of(table)).unwrap();
+        assert!(added.detail.contains(&format!("secrets: {column};")) && added.warnings.is_empty(), "{added:?}");
+    }
+}
+
+#[test]
+fn capture_add_of_an_earlier_release_warns_and_withholds_only_added_columns() {
+    let mut file = file(&format!("{SETTINGS}{SECRET_SETTING}{TOKENS}"));
+    for (table, column) in [("api_tokens", "key_hash"), ("settings", "setting_value")] {
+        file.add_as_earlier_release(&of(table), &[column]);
         let warnings = file.add(&of(table)).unwrap().warnings;
         assert!(warnings.len() == 1 && warnings[0].ends_with(&format!("--exclude {column}`")), "{warnings:?}");
     }
     file.run("ALTER TABLE api_tokens ADD remember_digest");
-    assert_eq!(file.follow()[0].detail, "now capturing column remember_digest");
-    assert!(super::warnings(&file.conn)[0].1.contains("key_hash, remember_digest"));
+    assert_eq!(file.follow()[0].detail, "withheld as possible secrets: remember_digest");
+    assert!(super::warnings(&file.conn)[0].1.contains("secrets: key_hash;"));
 }

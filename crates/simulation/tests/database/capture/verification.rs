@@ -132,7 +132,7 @@ fn skip_unchanged_skips_a_replace_but_no_change_of_a_virtual_column() {
     file.run("REPLACE INTO t VALUES (1, 1); REPLACE INTO t VALUES (1, 1); REPLACE INTO t VALUES (1, 2)");
     assert_eq!(file.history(), ["t.created 1 1", "t.updated 1 2"]);
 
-    let options = CaptureOptions { exclude: names(&["net"]), ..options };
+    let options = CaptureOptions { exclude: names(&["net"]), include: names(&["price"]), ..options };
     let file = Kind::External.captured("CREATE TABLE t (id INTEGER PRIMARY KEY, net, price AS (net * 2))", &options);
     file.run("INSERT INTO t VALUES (1, 1); UPDATE t SET net = 2");
     assert_eq!(file.data()[1], json!({"id": 1, "price": 4}));
