@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use super::row_comparer::{DifferingColumn, RowComparer};
 use super::{SourceDatabase, TableCopy};
+use crate::handler::registry::KnownColumns;
 use outboxd_capture::secrets::values::contains_secret;
 use outboxd_store::sqlite::definition::TableDefinition;
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
@@ -52,6 +53,9 @@ pub struct TableComparison {
     pub withheld: u64,
     /// The columns in which such values differ.
     pub withheld_columns: BTreeSet<String>,
+    /// The `withheld_columns` in which the copy has older values that a resync clears.
+    #[serde(skip)]
+    pub stale_columns: BTreeSet<String>,
     /// Why the rows were not compared, such as a missing column.
     pub problem: Option<String>,
     /// The first few differences of each kind.
@@ -122,7 +126,8 @@ impl TableComparison {
         table: &TableCopy,
         source_name: &str,
     ) -> Result<()> {
-        let comparer = &RowComparer::new(receiver, table).step(STEP)?;
+        let known = KnownColumns::read(receiver, &table.target)?;
+        let comparer = &RowComparer::new(receiver, table, &known).step(STEP)?;
         let copy = &Side::of_copy(receiver, table, comparer, source_name)?;
         self.read_pages(source, |result, conn, page| {
             result.find_in_copy(&Side::of_source(conn, table, comparer), copy, comparer, page)
@@ -188,6 +193,8 @@ impl TableComparison {
             self.withheld += u64::from(differing.iter().all(|column| column.is_secret));
             self.withheld_columns
                 .extend(differing.iter().filter(|column| column.is_secret).map(|column| name(column).into()));
+            self.stale_columns
+                .extend(differing.iter().filter(|column| column.is_stale).map(|column| name(column).into()));
             let describe = |column| ValueDifference::new(name(column), column, row, found);
             self.record(DifferenceKind::Different, source, row, || differing.iter().map(describe).collect());
         })

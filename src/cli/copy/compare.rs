@@ -185,7 +185,9 @@ impl CompareReport {
                     .into(),
             ),
             (
-                self.has_diverged || any(|table| table.missing + table.different + table.extra > table.withheld),
+                self.has_diverged
+                    || any(|table| table.missing + table.different + table.extra > table.withheld)
+                    || any(|table| !table.stale_columns.is_empty()),
                 format!("to make the copy equal, run `{resync}`"),
             ),
         ];
@@ -197,6 +199,11 @@ impl CompareReport {
 fn details(table: &TableComparison) -> impl Iterator<Item = String> {
     let problem = table.problem.iter().map(|problem| format!("not compared: {problem}"));
     let withheld = table.withheld_columns.iter().map(|column| {
+        if table.stale_columns.contains(column) {
+            return format!(
+                "the copy has older values of {column}, which the source no longer sends; a resync clears them"
+            );
+        }
         format!(
             "the source withholds values of {column}, so a resync does not send them; add the column to include or to \
              exclude in the source's [[capture.table]]"

@@ -26,10 +26,18 @@ pub(super) struct Row<'a> {
     pub(super) omitted: Vec<String>,
 }
 
-impl Row<'_> {
+impl<'a> Row<'a> {
     /// Returns the position of a column. Like SQLite, this ignores ASCII case.
     pub(super) fn position(&self, column: &str) -> Option<usize> {
         self.columns.iter().position(|(name, _)| name.eq_ignore_ascii_case(column))
+    }
+
+    /// Replaces the value of a column, or adds the column.
+    pub(super) fn set(&mut self, column: &str, value: SqlValue<'a>) {
+        match self.position(column) {
+            Some(at) => self.columns[at].1 = value,
+            None => self.columns.push((column.to_owned().into(), value)),
+        }
     }
 
     /// Returns whether the source did not publish a column at the time of the event.

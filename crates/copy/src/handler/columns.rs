@@ -5,6 +5,7 @@
 use super::arrival::Arrival;
 use super::change::{Row, RowChange};
 use super::divergence::Divergence;
+use super::hidden;
 use super::plan::WritePlan;
 use super::session::Effect;
 use super::state::{CopiedTable, Shape};
@@ -13,6 +14,7 @@ use outboxd_capture::spec::contains;
 use outboxd_inbox::handlers::HandlerError;
 use outboxd_inbox::handlers::copier::CopyNotice;
 use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_value::SqlValue;
 
 /// Returns the names of a row's columns in its event, which has no source column.
 fn names<'a>(arrival: &Arrival<'_>, row: &'a Row<'_>) -> impl Iterator<Item = &'a str> + Clone {
@@ -142,24 +144,54 @@ pub(super) fn observe(
     {
         arrival.diverge(copy, Divergence::ChangedType { column: column.into() })?;
     }
-    let columns = names(arrival, row);
-    let is_known = |shape: &Shape| shape.key == row.key && columns.clone().eq(shape.columns.iter().map(String::as_str));
     let Some(at) = arrival.at else { return Ok(()) };
-    let is_new_shape = previous.is_none_or(|shape| at > shape.at && !is_known(shape));
-    // A row with an omitted value does not show all columns of its table.
-    if !is_new_shape || !row.omitted.is_empty() {
-        return Ok(());
+    let omitted = row.omitted.iter().filter(|name| row.position(name).is_none());
+    let columns = names(arrival, row).chain(omitted.map(String::as_str));
+    if let Some(shape) = previous {
+        if shape.key == row.key && shape.has_columns(columns.clone()) {
+            return Ok(());
+        }
+        if at <= shape.at {
+            return observe_earlier(arrival, copy, shape, plan, row);
+        }
     }
     let before = previous.map_or(&[][..], |shape| &shape.columns);
     let mut new = columns.clone().filter(|name| !contains(before, name));
-    let vanished = before.iter().find(|name| row.lacks(name) && plan.table.position(name).is_some());
+    let vanished = before.iter().filter(|name| row.lacks(name) && plan.table.position(name).is_some());
     if let Some(column) = new.clone().find(|name| contains(&copy.former_columns, name)) {
         arrival.diverge(copy, Divergence::ReturnedColumn { column: column.into() })?;
-    } else if let Some((from, to)) = vanished.zip(new.next()) {
+    } else if let Some((from, to)) = vanished.clone().next().zip(new.next()) {
         arrival.diverge(copy, Divergence::RenamedColumn { from: from.clone(), to: to.into() })?;
+    } else if let Some(divergence) = hidden::find_stale_column(arrival.tx, copy, &plan.table, vanished)? {
+        arrival.diverge(copy, divergence)?;
     }
     let shape = Shape::new(row.key.clone(), columns.map(String::from).collect(), at);
     copy.set_shape(arrival.tx, &shape, &[])?;
     arrival.session.invalidate();
     Ok(())
+}
+
+/// Looks for values that a row writes to columns which the source no longer published at a `later` time.
+fn observe_earlier(
+    arrival: &Arrival<'_>,
+    copy: &CopiedTable,
+    later: &Shape,
+    plan: &WritePlan,
+    row: &Row<'_>,
+) -> Result<(), HandlerError> {
+    if !arrival.is_before(later.at) {
+        return Ok(());
+    }
+    let mut stale = Vec::new();
+    for (name, (_, value)) in names(arrival, row).zip(&row.columns) {
+        if *value != SqlValue::Null && !contains(&later.columns, name) && plan.table.stored_column(name).is_some() {
+            stale.push(name.to_owned());
+        }
+    }
+    let Some(first) = stale.first() else { return Ok(()) };
+    if stale.iter().any(|name| !contains(&copy.former_columns, name)) {
+        copy.set_shape(arrival.tx, later, &stale)?;
+        arrival.session.invalidate();
+    }
+    Ok(arrival.diverge(copy, Divergence::FormerColumn { column: first.clone() })?)
 }

@@ -9,7 +9,7 @@ use super::displaced::RowRestorer;
 use super::resync::MarkerHandler;
 use super::session::CopySession;
 use super::sweep::{self, Sweeper};
-use super::{TableHandler, relay, routing, state};
+use super::{TableHandler, own, routing, state};
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;
@@ -81,7 +81,7 @@ impl CopyTransaction for CopySession {
         message: &InboundMessage,
         target: &TableTarget,
     ) -> Result<()> {
-        relay::note_own_event(tx, self, event, message, target)
+        own::note_event(tx, self, event, message, target)
     }
 
     fn note_other_event(&self, tx: &Transaction<'_>, event: &InboundEvent<'_>) -> Result<()> {

@@ -26,6 +26,18 @@ pub enum Divergence {
     ReturnedColumn {
         column: String,
     },
+    /// The copy has values in a column that the source has dropped, excluded or begun to withhold.
+    FormerColumn {
+        column: String,
+    },
+    /// A value that the source hides could not be cleared, because the column does not allow NULL.
+    NotNullColumn {
+        column: String,
+    },
+    /// A value that the source hides was not cleared, because this database may have written it.
+    SharedColumn {
+        column: String,
+    },
     FormerKey,
     /// The source had this many rows when the table was created, and some have had no event. A backfill ends this too.
     OlderRows {
@@ -57,6 +69,21 @@ impl Divergence {
         matches!(self, Self::ChangedType { .. } | Self::ReplacedTable | Self::Unswept)
     }
 
+    /// Returns whether it takes the place of a `known` divergence. A table records only one.
+    pub(super) fn outranks(&self, known: &Self) -> bool {
+        self.rank() > known.rank()
+    }
+
+    fn rank(&self) -> u8 {
+        match self {
+            // Every resync looks at these columns again, so nothing is lost if another divergence hides them.
+            Self::FormerColumn { .. } => 0,
+            Self::NotNullColumn { .. } | Self::SharedColumn { .. } => 1,
+            _ if self.needs_alter() => 3,
+            _ => 2,
+        }
+    }
+
     /// Returns whether the table may have rows that the source has deleted.
     pub(super) fn may_lack_deletions(&self) -> bool {
         matches!(
@@ -86,6 +113,22 @@ impl fmt::Display for Divergence {
             Self::ReturnedColumn { column } => {
                 write!(f, "the column {column} was dropped and added again, or withheld for a time")
             }
+            Self::FormerColumn { column } => write!(
+                f,
+                "the source no longer publishes the column {column}, and the copy has its older values until a resync \
+                 clears them"
+            ),
+            Self::NotNullColumn { column } => write!(
+                f,
+                "the column {column} has older values that the source no longer sends, and the column is NOT NULL; \
+                 first allow NULL in the copy's column, or drop the column"
+            ),
+            Self::SharedColumn { column } => write!(
+                f,
+                "the column {column} has values that the source does not send. A resync keeps them, because this \
+                 database captures the table too and they may be its own; first clear them, or exclude the column at both \
+                 databases"
+            ),
             Self::OlderRows { .. } => f.write_str("the table lacks rows from before the capture started"),
             Self::StreamGap { .. } => {
                 f.write_str("the table's earlier events went only to webhooks or to another stream")

@@ -9,6 +9,7 @@
 //! | `arrival`, `session` | What is known about one event, and during one transaction |
 //! | `state`, `versions`, `divergence` | What is remembered about each table and row, and why a table may differ |
 //! | `routing`, `columns`, `affinity` | Handle the events of tables, columns and types that the copy lacks |
+//! | `hidden`, `own` | Clear the values that the source hides, and keep those that this database hides |
 //! | `resync`, `sweep`, `scan` | Count the rows of a resync, and remove the extra ones |
 //! | `relay` | Keep changes from circulating |
 //! | `registry`, `sources`, `status` | What commands record, change and show |
@@ -43,6 +44,8 @@ mod columns;
 mod copier;
 mod displaced;
 pub mod divergence;
+mod hidden;
+mod own;
 mod plan;
 pub(crate) mod registry;
 mod relay;
@@ -66,6 +69,7 @@ use cache::PlanCache;
 use change::RowChange;
 pub use copier::TableCopier;
 pub(crate) use divergence::Divergence;
+use hidden::StoredRow;
 use outboxd_capture::Image;
 use outboxd_event::headers::{AFTER_GAP, ERASED, RESYNC};
 use outboxd_event::inbound::identity::InboundEvent;
@@ -148,6 +152,9 @@ impl TableHandler {
                 row.table
             )));
         }
+        let sent_columns = row.columns.len();
+        StoredRow { arrival, copy, plan, displaced: &displaced }.complete(&mut row)?;
+        let plan = if row.columns.len() > sent_columns { &self.plans.get(tx, &row)? } else { plan };
         // Writing the same values again would still fire triggers, and so give the readers of this copy an event.
         let skips_equal_rows = plan.table.has_external_capture || arrival.header(RESYNC).is_some();
         if skips_equal_rows && plan.holds(tx, &row)? {

@@ -6,7 +6,7 @@ use rusqlite::{Connection, ffi, params_from_iter};
 
 use super::affinity::convert;
 use super::change::Row;
-use super::target::{TargetTable, UniqueColumns};
+use super::target::{TargetColumn, TargetTable, UniqueColumns};
 use outboxd_inbox::handlers::HandlerError;
 use outboxd_store::sqlite::affinity::Affinity;
 use outboxd_store::sqlite::sql_text::quote;
@@ -159,6 +159,17 @@ impl WritePlan {
         Ok(conn.fetch_optional(&format!("SELECT {columns} {}", self.source), key, is_equal)? == Some(true))
     }
 
+    /// Returns the value of a column in the table's row with the same key, if there is such a row.
+    pub(super) fn stored_value(
+        &self,
+        conn: &Connection,
+        row: &Row<'_>,
+        column: &TargetColumn,
+    ) -> rusqlite::Result<Option<OwnedValue>> {
+        let key = params_from_iter(self.key(row).map(|(_, value)| value));
+        conn.fetch_optional(&format!("SELECT {} {}", quote(&column.name), self.source), key, |stored| stored.get(0))
+    }
+
     /// Gives a row another value in the source column. Returns false if a unique constraint does not allow that.
     pub(super) fn relabel(&self, conn: &Connection, row: &Row<'_>, label: &str) -> Result<bool, HandlerError> {
         let Some(column) = self.source_column.map(|at| quote(&self.table.columns[at].name)) else { return Ok(false) };
@@ -216,8 +227,7 @@ impl WritePlan {
         };
         Ok(Written::Conflict(format!(
             "another row of {:?} has one of this row's unique values ({constraint}); the row is written once the \
-             other row changes, unless the source withholds that row's new value as a secret. If the source no longer \
-             has that constraint, run `{}` and then a resync",
+             other row changes. If the source no longer has that constraint, run `{}` and then a resync",
             self.table.name,
             suggest!(CopyInit, "SOURCE", "COPY", "--alter")
         )))

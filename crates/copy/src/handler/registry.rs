@@ -4,7 +4,9 @@ use rusqlite::{Connection, Transaction};
 
 use super::displaced;
 use super::divergence::Divergence;
+use super::hidden;
 use super::state::{self, CopiedTable, OWN_CHANGES, Origin, READ, Shape, WRITE, to_json};
+use super::target::TargetTable;
 use outboxd_capture::markers::Start;
 use outboxd_capture::spec::contains;
 use outboxd_event::Millis;
@@ -43,7 +45,8 @@ pub(crate) struct Registration {
 
 /// Returns a script that records the tables of a source at the time `now`. SQLite 3.35 can run it, also repeatedly.
 ///
-/// It alters no table. If a column may have been renamed, it keeps the known ones, so that the events still show that.
+/// It alters no table. If a column may have been renamed, or the copy has one that the source no longer publishes, the
+/// script keeps the known columns, so that the events still show the change.
 pub(crate) fn script(tables: &[Registration], extent: Extent, now: Millis) -> String {
     const IS_SELECTION: &str = "NOT EXISTS (SELECT 1 FROM outboxd_copy_tables)\n    \
         OR EXISTS (SELECT 1 FROM outboxd_copy_tables WHERE is_selected)";
@@ -52,6 +55,9 @@ pub(crate) fn script(tables: &[Registration], extent: Extent, now: Millis) -> St
             EXCEPT SELECT value FROM json_each(excluded.shape, '$.columns'))
         AND EXISTS (SELECT value FROM json_each(excluded.shape, '$.columns')
             EXCEPT SELECT value FROM json_each(shape, '$.columns')) THEN shape
+    WHEN EXISTS (SELECT value FROM json_each(shape, '$.columns')
+            INTERSECT SELECT name FROM pragma_table_info(table_name)
+            EXCEPT SELECT value FROM json_each(excluded.shape, '$.columns')) THEN shape
     ELSE json_set(excluded.shape, '$.unaltered_since',
         coalesce(json_extract(shape, '$.unaltered_since'), json_extract(shape, '$.at'))) END";
     let listed_at = if extent == Extent::All { now } else { 0 };
@@ -110,9 +116,13 @@ pub(crate) fn register(
         let Start { key, columns, .. } = table.names.clone();
         if let Some(column) = columns.iter().find(|name| contains(&copy.former_columns, name)) {
             copy.set_divergence(tx, &Divergence::ReturnedColumn { column: column.clone() })?;
+        } else if let Some(divergence) =
+            find_stale_column(tx, &copy, &columns).map_err(HandlerError::into_store_error)?
+        {
+            copy.set_divergence(tx, copy.divergence.as_ref().unwrap_or(&divergence))?;
         }
         let unaltered_since = if alters { None } else { copy.shape.as_ref().map(Shape::typed_at) };
-        copy.set_shape(tx, &Shape { key, columns, at: now, unaltered_since }, &[])?;
+        copy.set_shape(tx, &Shape { unaltered_since, ..Shape::new(key, columns, now) }, &[])?;
     }
     tx.execute_batch(&script(tables, extent, now)).step(WRITE)?;
     for origin in new {
@@ -132,6 +142,17 @@ pub(crate) fn register(
         }
     }
     Ok(())
+}
+
+/// Returns a divergence if the copy has values in a column that its source had, and that is not among the `current` ones.
+fn find_stale_column(
+    conn: &Connection,
+    copy: &CopiedTable,
+    current: &[String],
+) -> std::result::Result<Option<Divergence>, HandlerError> {
+    let Some(table) = TargetTable::read(conn, &copy.table)? else { return Ok(None) };
+    let vanished = copy.shape.iter().flat_map(|shape| &shape.columns).filter(|name| !contains(current, name));
+    hidden::find_stale_column(conn, copy, &table, vanished)
 }
 
 /// Makes the copy skip the events of all tables that it does not have, if it has no others than these.
@@ -176,6 +197,7 @@ impl Registration {
         const FROM_THE_FUTURE: &str = "DELETE FROM outboxd_copy_rows WHERE copy = ?1 AND at > ?2";
         let Some(copy) = CopiedTable::find(tx, self.origin())? else { return Ok(Vec::new()) };
         let rivals = copy.rivals(tx)?;
+        copy.inherit_columns(tx, rivals.iter())?;
         for rival in &rivals {
             rival.delete(tx)?;
         }
@@ -257,16 +279,17 @@ pub(crate) struct KnownColumns {
 
 impl KnownColumns {
     pub(crate) fn read(conn: &Connection, table: &str) -> Result<Self> {
-        const FORMER: &str =
-            "SELECT DISTINCT value FROM outboxd_copy_tables, json_each(former_columns) WHERE table_name = ?1";
+        const FORMER: &str = "SELECT DISTINCT value FROM outboxd_copy_tables, json_each(former_columns)
+            WHERE table_name = ?1 AND aggregate_type <> ?2";
         const CURRENT: &str = "SELECT DISTINCT value FROM outboxd_copy_tables, json_each(shape, '$.columns')
-            WHERE table_name = ?1 AND has_events";
-        const PREVIOUS: &str =
-            "SELECT DISTINCT value FROM outboxd_copy_tables, json_each(shape, '$.columns') WHERE table_name = ?1";
-        const ANY: &str = "SELECT 1 FROM outboxd_copy_tables WHERE table_name = ?1 AND shape IS NOT NULL";
-        let names = |sql| conn.fetch_all(sql, [table], |row| row.get(0));
+            WHERE table_name = ?1 AND aggregate_type <> ?2 AND has_events";
+        const PREVIOUS: &str = "SELECT DISTINCT value FROM outboxd_copy_tables, json_each(shape, '$.columns')
+            WHERE table_name = ?1 AND aggregate_type <> ?2";
+        const ANY: &str =
+            "SELECT 1 FROM outboxd_copy_tables WHERE table_name = ?1 AND aggregate_type <> ?2 AND shape IS NOT NULL";
+        let names = |sql| conn.fetch_all(sql, [table, OWN_CHANGES], |row| row.get(0));
         if_present(conn, || {
-            let previous = conn.exists(ANY, [table])?.then(|| names(PREVIOUS)).transpose()?;
+            let previous = conn.exists(ANY, [table, OWN_CHANGES])?.then(|| names(PREVIOUS)).transpose()?;
             Ok(Self { former: names(FORMER)?, current: names(CURRENT)?, previous })
         })
     }
@@ -284,6 +307,11 @@ impl KnownColumns {
     /// Returns whether the column was known before the sources were last registered.
     pub(crate) fn was_published(&self, column: &str) -> bool {
         self.previous.as_ref().is_some_and(|previous| contains(previous, column))
+    }
+
+    /// Returns whether a source publishes the column or once did, as far as the copy knows.
+    pub(crate) fn was_ever_published(&self, column: &str) -> bool {
+        self.was_published(column) || contains(&self.former, column)
     }
 
     pub(crate) fn is_former(&self, column: &str) -> bool {

@@ -7,17 +7,13 @@
 use rusqlite::Transaction;
 use twox_hash::XxHash64;
 
-use super::change;
 use super::session::{CopySession, Effect};
-use super::state::{OWN_CHANGES, Origin};
 use super::target::TargetTable;
 use outboxd_capture::external::log;
 use outboxd_event::headers::VIA;
 use outboxd_event::inbound::identity::InboundEvent;
-use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Seq, limits};
 use outboxd_inbox::handlers::{HandlerContext, HandlerError};
-use outboxd_inbox::types::TableTarget;
 use outboxd_store::outbox::generation::highest_seq;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
@@ -109,25 +105,4 @@ pub(super) fn set_headers(tx: &Transaction<'_>, relayed: &[RelayedEvents]) -> Re
     let update =
         |events: &RelayedEvents| tx.execute_cached(SQL, (events.after, events.last, &events.headers)).map(drop);
     triggers::without(tx, || relayed.iter().try_for_each(update)).step(STEP)
-}
-
-/// Notes an event of this database. If the application has changed a copied table, that table has two sources.
-pub(crate) fn note_own_event(
-    tx: &Transaction<'_>,
-    session: &CopySession,
-    event: &InboundEvent<'_>,
-    message: &InboundMessage,
-    target: &TableTarget,
-) -> Result<()> {
-    let is_change = change::verb(event).is_some_and(|kind| kind != "snapshot");
-    let is_relayed = message.headers.get(VIA).is_some();
-    if !is_change || is_relayed || target.source_column.is_some() {
-        return Ok(());
-    }
-    let Some(table) = change::captured_table(event) else { return Ok(()) };
-    if target.table.as_ref().is_none_or(|configured| configured.eq_ignore_ascii_case(&table)) {
-        let origin = Origin { table: &table, label: "", source: &event.source, aggregate_type: OWN_CHANGES };
-        session.open(tx, origin, None)?;
-    }
-    Ok(())
 }

@@ -189,11 +189,11 @@ impl CopySession {
         Ok(Rc::new(copy))
     }
 
-    /// Records a divergence. The first since the latest resync stays, unless only this one needs the table altered.
+    /// Records a divergence. The first since the latest resync stays, unless this one outranks it.
     pub(super) fn diverge(&self, tx: &Transaction<'_>, copy: &CopiedTable, divergence: Divergence) -> Result<()> {
         if copy.is_recent
             && let Some(known) = &copy.divergence
-            && (known.needs_alter() || !divergence.needs_alter())
+            && !divergence.outranks(known)
         {
             return Ok(());
         }

@@ -6,10 +6,12 @@ use rusqlite::Transaction;
 use serde::Serialize;
 
 use super::divergence::Divergence;
+use super::hidden;
 use super::scan::KeyScan;
 use super::state::{self, CopiedTable, OWN_CHANGES, Origin, READ, WRITE};
 use super::target::TargetTable;
 use super::versions::RowKey;
+use outboxd_capture::spec::contains;
 use outboxd_inbox::handlers::HandlerError;
 use outboxd_inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
@@ -203,6 +205,14 @@ pub fn relabel(tx: &Transaction<'_>, from: &str, to: &str) -> Result<Vec<SourceR
             tx.execute_cached(INHERIT, [copy.id, heir.id])
                 .and(tx.execute_cached(INHERIT_SHAPE, [copy.id, heir.id]))
                 .step(WRITE)?;
+            if let Some(heir) = CopiedTable::get(tx, heir.id)? {
+                heir.inherit_columns(tx, std::iter::once(copy))?;
+                let published = heir.shape.as_ref().map_or(&[][..], |shape| &shape.columns);
+                let vanished =
+                    copy.shape.iter().flat_map(|shape| &shape.columns).filter(|name| !contains(published, name));
+                rows.needs_resync |=
+                    hidden::find_stale_column(tx, &heir, &partition.scan.plan.table, vanished)?.is_some();
+            }
             let divergence = match &copy.divergence {
                 None if rows.needs_resync => Some(Divergence::Altered),
                 known => known.clone(),

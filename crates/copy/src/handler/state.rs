@@ -47,11 +47,22 @@ pub(super) struct Shape {
     /// An earlier time since which the copy's columns have not been brought in line, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) unaltered_since: Option<Millis>,
+    /// The columns of which events have omitted values. Only recorded for [`OWN_CHANGES`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) omitted: Vec<String>,
 }
 
 impl Shape {
     pub(super) fn new(key: Vec<String>, columns: Vec<String>, at: Millis) -> Self {
-        Self { key, columns, at, unaltered_since: None }
+        Self { key, columns, at, unaltered_since: None, omitted: Vec::new() }
+    }
+
+    /// Returns whether these are its columns, in any order.
+    pub(super) fn has_columns<'a>(&self, mut names: impl Iterator<Item = &'a str> + Clone) -> bool {
+        if names.clone().eq(self.columns.iter().map(String::as_str)) {
+            return true;
+        }
+        names.clone().count() == self.columns.len() && names.all(|name| contains(&self.columns, name))
     }
 
     /// Returns the time before which the source's values may have had types that no longer matter.
@@ -229,6 +240,21 @@ impl CopiedTable {
         tx.execute_cached(SQL, (self.id, to_json(shape), to_json(&former))).step(WRITE).map(drop)
     }
 
+    /// Remembers the columns that `others` have published and it does not, because it takes over their rows.
+    pub(super) fn inherit_columns<'a>(
+        &self,
+        tx: &Transaction<'_>,
+        others: impl Iterator<Item = &'a Self>,
+    ) -> Result<()> {
+        let Some(shape) = &self.shape else { return Ok(()) };
+        let mut columns = Vec::new();
+        for other in others.filter(|other| other.aggregate_type != OWN_CHANGES) {
+            columns.extend_from_slice(&other.former_columns);
+            columns.extend(other.shape.iter().flat_map(|shape| shape.columns.clone()));
+        }
+        self.set_shape(tx, shape, &columns)
+    }
+
     /// Stores the state of its resync, which has made progress at `now`.
     pub(super) fn set_resync(&self, tx: &Transaction<'_>, resync: &Resync, now: Millis) -> Result<()> {
         const SQL: &str = "UPDATE outboxd_copy_tables SET resync = ?2, active_at = ?3 WHERE id = ?1";
@@ -301,7 +327,8 @@ pub(crate) fn record_new_position(tx: &Transaction<'_>) -> Result<()> {
 /// whether there was anything.
 pub(super) fn inherit_registration(conn: &Connection, source: &str) -> Result<bool> {
     const IS_KNOWN: &str = "SELECT 1 FROM outboxd_copy_tables WHERE source = ?1";
-    const UNUSED: &str = "SELECT source FROM outboxd_copy_tables GROUP BY source HAVING NOT max(has_events)";
+    const UNUSED: &str =
+        "SELECT source FROM outboxd_copy_tables GROUP BY source HAVING NOT max(has_events OR aggregate_type = '')";
     const INHERIT: &str =
         "UPDATE outboxd_copy_tables SET source = ?2, label = iif(label = ?1, ?2, label) WHERE source = ?1";
     if conn.exists(IS_KNOWN, [source]).step(READ)? {

@@ -7,6 +7,7 @@ use outboxd_inbox::handlers::HandlerError;
 use outboxd_store::schema::captures::{CAPTURE_TRIGGER_PREFIX, LOG_TRIGGER_PREFIX, captures_inbound, is_outboxd_table};
 use outboxd_store::sqlite::affinity::Affinity;
 use outboxd_store::sqlite::sql_text::{count_keyword, quote};
+use outboxd_store::sqlite::sql_value::OwnedValue;
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::table_info::{self, ColumnInfo, TableInfo};
 
@@ -21,6 +22,9 @@ pub(super) struct TargetColumn {
     pub(super) is_generated: bool,
     /// NOT NULL without a default.
     pub(super) is_required: bool,
+    pub(super) allows_null: bool,
+    /// The expression of its default.
+    default: Option<String>,
 }
 
 impl TargetColumn {
@@ -33,7 +37,15 @@ impl TargetColumn {
             is_primary: column.pk > 0,
             is_generated: column.is_generated,
             is_required: column.is_not_null && column.default.is_none(),
+            allows_null: !column.is_not_null && column.pk == 0,
+            default: column.default,
         }
+    }
+
+    /// Returns NULL if there is no default, or if the default needs a function that only the application has.
+    pub(super) fn default_value(&self, conn: &Connection) -> OwnedValue {
+        let select = format!("SELECT {}", self.default.as_deref().unwrap_or("NULL"));
+        conn.fetch_one(&select, [], |row| row.get(0)).unwrap_or(OwnedValue::Null)
     }
 }
 
@@ -56,6 +68,8 @@ pub(super) struct TargetTable {
     /// Whether a capture of either kind makes events of what a handler writes.
     pub(super) has_inbound_capture: bool,
     pub(super) has_external_capture: bool,
+    /// Whether any capture has triggers on the table.
+    pub(super) has_capture: bool,
 }
 
 impl TargetTable {
@@ -98,12 +112,20 @@ impl TargetTable {
                 .iter()
                 .any(|(name, sql)| name.starts_with(CAPTURE_TRIGGER_PREFIX) && captures_inbound(name, sql)),
             has_external_capture: triggers.iter().any(|(name, _)| name.starts_with(LOG_TRIGGER_PREFIX)),
+            has_capture: triggers
+                .iter()
+                .any(|(name, _)| name.starts_with(CAPTURE_TRIGGER_PREFIX) || name.starts_with(LOG_TRIGGER_PREFIX)),
         }))
     }
 
     /// Returns the position of a column.
     pub(super) fn position(&self, name: &str) -> Option<usize> {
         self.columns.iter().position(|column| column.name.eq_ignore_ascii_case(name))
+    }
+
+    /// Returns a column, unless the table lacks it or generates it.
+    pub(super) fn stored_column(&self, name: &str) -> Option<&TargetColumn> {
+        self.position(name).map(|at| &self.columns[at]).filter(|column| !column.is_generated)
     }
 
     /// Lists columns for a message.

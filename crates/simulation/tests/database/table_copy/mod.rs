@@ -4,6 +4,7 @@ mod deployment;
 mod disturbances;
 mod events;
 pub(crate) mod generator;
+mod hidden;
 mod history;
 mod random;
 mod resync;
