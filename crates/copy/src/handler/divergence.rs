@@ -126,8 +126,8 @@ impl fmt::Display for Divergence {
             Self::SharedColumn { column } => write!(
                 f,
                 "the column {column} has values that the source does not send. A resync keeps them, because this \
-                 database captures the table too and they may be its own; first clear them, or exclude the column at both \
-                 databases"
+                 database captures the table too and they may be its own; first clear them, or exclude the column at \
+                 both databases"
             ),
             Self::OlderRows { .. } => f.write_str("the table lacks rows from before the capture started"),
             Self::StreamGap { .. } => {

@@ -144,7 +144,7 @@ pub(crate) fn register(
     Ok(())
 }
 
-/// Returns a divergence if the copy has values in a column that its source had, and that is not among the `current` ones.
+/// Returns a divergence if the copy has values in a former column of its source, given the `current` ones.
 fn find_stale_column(
     conn: &Connection,
     copy: &CopiedTable,

@@ -25,8 +25,8 @@ pub(super) enum AbsentTable {
 impl AbsentTable {
     pub(super) fn read(conn: &Connection, origin: Origin<'_>) -> Result<Self> {
         const BEFORE: &str = "SELECT CASE
-            WHEN EXISTS (SELECT 1 FROM outboxd_copy_tables WHERE table_name = ?1 AND (has_events OR aggregate_type <> ''))
-                THEN 0
+            WHEN EXISTS (SELECT 1 FROM outboxd_copy_tables WHERE table_name = ?1
+                AND (has_events OR aggregate_type <> '')) THEN 0
             WHEN EXISTS (SELECT 1 FROM outboxd_copy_tables WHERE is_selected) THEN ?3
             ELSE (SELECT coalesce(max(listed_at), 0) FROM outboxd_copy_tables WHERE source = ?2) END";
         let known =
