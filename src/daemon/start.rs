@@ -302,18 +302,22 @@ async fn open(
     let may_wait = signals.is_from_process();
     let attempts = async {
         let mut reported = "";
-        let mut may_create = config.capture.database.is_some();
+        let mut may_create = true;
         loop {
             let error = match maintenance::open(path, config, None).await {
                 Ok(opened) => return Ok(opened),
                 Err(error) => error,
             };
+            if let Some(application) = &config.capture.database
+                && matches!(error, StoreError::NoFile { .. } | StoreError::NoTables { .. })
+                && std::mem::take(&mut may_create)
+            {
+                outboxd_core::maintenance::init_external_outbox(path, &config.source, application)
+                    .map_err(store_failure)?;
+                tracing::info!(database = %path.display(), "created outboxd's own database");
+                continue;
+            }
             let status = match error {
-                StoreError::NoFile { .. } | StoreError::NoTables { .. } if std::mem::take(&mut may_create) => {
-                    outboxd_core::maintenance::init_external_outbox(path, &config.source).map_err(store_failure)?;
-                    tracing::info!(database = %path.display(), "created outboxd's own database");
-                    continue;
-                }
                 StoreError::Busy(_) if may_wait => "waiting for another program to unlock the database",
                 StoreError::Maintenance { .. } if may_wait => "waiting for maintenance to finish",
                 StoreError::LostLocks { .. } if may_wait => "waiting for a restart of the application",

@@ -1,6 +1,7 @@
 //! The database file: checkpoints, corruption, a moved directory, and schema changes under a running daemon.
 
 use std::io::{Seek, SeekFrom, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use serde_json::Value;
 
 use super::support::{
     World, assert_delivered, await_eq, await_in, await_log, await_published, await_status, count_by_status, eventually,
-    executable, execute, http_get, query_i64, query_string, run, run_args, s,
+    executable, execute, http_get, query_i64, query_string, run, run_args, s, try_run,
 };
 
 const MIB: u64 = 1 << 20;
@@ -44,6 +45,27 @@ fn copy_of_an_idle_file_has_every_commit() {
     await_in_copy(&node, "SELECT count(*) FROM notes", 1);
     application.execute_batch("INSERT INTO notes VALUES (2); COMMIT").expect("no lock error");
     await_in_copy(&node, "SELECT count(*) FROM notes", 2);
+}
+
+#[test]
+fn outbox_and_copy_admit_the_group_of_their_directory_only_if_it_can_read_the_application() {
+    let set_mode = |path: &Path, mode| std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).expect("chmod");
+    for (application_mode, expected) in [(0o600, 0o600), (0o640, 0o660)] {
+        let world = World::new();
+        let mut node = world.bare_node("shop");
+        set_mode(node.dir(), 0o2775);
+        std::fs::File::create(node.database()).expect("create file");
+        execute(&node, "CREATE TABLE people (id INTEGER PRIMARY KEY)");
+        set_mode(&node.database(), application_mode);
+        node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["people"]);
+        node.start().expect("daemon starts");
+        eventually("the copy", s(30), || try_run(&node, "copy init app.db copy.db").ok());
+        run(&node, "db init --database other.db");
+        for name in ["outboxd.db", "outboxd.db.outboxd.lock", "copy.db", "other.db"] {
+            let mode = node.dir().join(name).metadata().expect("a file").permissions().mode();
+            assert_eq!(mode & 0o777, expected, "{name}");
+        }
+    }
 }
 
 #[test]

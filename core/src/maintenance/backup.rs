@@ -41,18 +41,19 @@ pub struct BackupReport {
 pub fn backup(path: &Path, file: &Path) -> Result<BackupReport> {
     let source = connection::open(path, Access::Read, &ConnectionSettings::default())?.conn;
     let mut copied = copy(&source, file, |part| permissions::create_like(part, path))?;
-    let mode = |path: &Path| fs::metadata(path).map_or(0, |meta| meta.mode());
-    if mode(file) & !mode(path) & 0o066 != 0 {
+    let mode = fs::metadata(file).map_or(0, |meta| meta.mode());
+    let intended = permissions::inherited_mode(file, path).unwrap_or(mode);
+    if mode & !intended & 0o066 != 0 {
         copied.notes.push(format!(
             "the backup's file system did not accept the permissions of the database; the backup has mode {:04o}",
-            mode(file) & 0o777
+            mode & 0o777
         ));
     }
     Ok(copied)
 }
 
-/// Like [`backup`], for a source that is itself a backup.
-pub fn copy_backup(backup: &Path, file: &Path) -> Result<BackupReport> {
+/// Like [`backup`], for a source that is itself a backup. The new file will replace `database`.
+pub fn copy_backup(backup: &Path, file: &Path, database: &Path) -> Result<BackupReport> {
     let resolved = fs::canonicalize(backup).map_err(|_| StoreError::missing_or_inaccessible(backup))?;
     let before = fs::metadata(&resolved).map_err(|_| StoreError::missing_or_inaccessible(backup))?;
     if !before.is_file() {
@@ -63,10 +64,13 @@ pub fn copy_backup(backup: &Path, file: &Path) -> Result<BackupReport> {
         fs::metadata(connection::parent_dir(file)).is_ok_and(|directory| directory.dev() != before.dev());
     let has_no_permissions = is_elsewhere && before.mode() & 0o100 != 0;
     let create = |part: &Path| {
-        if has_no_permissions {
-            permissions::create_database_file(part)
+        if database.exists() {
+            // The new file also gets the later events of the database.
+            permissions::create_like(part, database)
+        } else if has_no_permissions {
+            permissions::create_database_file(part, &[])
         } else {
-            permissions::create_like(part, backup)
+            permissions::create_restored(part, backup)
         }
     };
 

@@ -1,6 +1,6 @@
 //! Initializes a database, as `outboxd db init` does. Nothing else creates a database file.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, Transaction};
 
@@ -59,9 +59,14 @@ fn set_orphaned_wal_aside(path: &Path) -> Result<Option<String>> {
 /// Returns [`StoreError::Classic`], [`StoreError::Foreign`], or an error from [`connection::open`]. A file that is
 /// refused stays unchanged, and keeps its journal mode.
 pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitReport> {
+    init_for_data_of(&[], path, source, created_example)
+}
+
+/// Like [`init`], for an external outbox or a copy. A new file is no more readable than any of the `originals`.
+pub fn init_for_data_of(originals: &[PathBuf], path: &Path, source: &str, created_example: bool) -> Result<InitReport> {
     let is_new = !path.exists();
     let wal_notice = set_orphaned_wal_aside(path)?;
-    let mut opened = connection::open_in_current_mode(path, Access::Create, &ConnectionSettings::default())?;
+    let mut opened = connection::open_or_create(path, originals, &ConnectionSettings::default())?;
     opened.convert_to_wal_after(path, |tx| apply(tx, path, source, created_example).map(drop))?;
     let tx = connection::begin(&mut opened.conn, path)?;
     let Changes { created_tables, restored, created_example } = apply(&tx, path, source, created_example)?;
@@ -132,7 +137,7 @@ fn apply(tx: &Transaction<'_>, path: &Path, source: &str, with_example: bool) ->
 }
 
 /// Creates the outbox of an external capture, in a file that is missing or has no tables.
-pub fn init_external_outbox(path: &Path, source: &str) -> Result<()> {
+pub fn init_external_outbox(path: &Path, source: &str, application: &Path) -> Result<()> {
     if path.exists() {
         // A read-only connection would leave a -wal and a -shm file beside a file that is refused.
         let conn = connection::open_without_conversion(path, Access::Write, &ConnectionSettings::default())?;
@@ -147,7 +152,7 @@ pub fn init_external_outbox(path: &Path, source: &str) -> Result<()> {
     if let Some(notice) = set_orphaned_wal_aside(path)? {
         tracing::warn!("{notice}");
     }
-    init(path, source, false)?;
+    init_for_data_of(&[application.into()], path, source, false)?;
     super::direct::write(path, capture::external::store::create_tables)
 }
 

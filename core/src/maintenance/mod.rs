@@ -12,4 +12,4 @@ pub mod dropped_tables;
 mod init;
 pub mod upgrade;
 
-pub use init::{InitReport, init, init_external_outbox, try_init};
+pub use init::{InitReport, init, init_external_outbox, init_for_data_of, try_init};

@@ -86,7 +86,7 @@ pub(super) fn init(
             Ok::<_, CliError>(())
         })?;
     }
-    let initialized = maintenance::init(path, &context.config().source, false)?;
+    let initialized = maintenance::init_for_data_of(&sources.files()?, path, &context.config().source, false)?;
     let mut notes = Vec::from_iter(initialized.all_notes().into_iter().map(SetupNote::Other));
     let SourceTables { setup, skipped, needs_backfill, has_stream_gap } =
         read(&sources, Some(&direct::open(path)?), &options)?;

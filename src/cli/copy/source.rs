@@ -142,6 +142,14 @@ impl<'a> Sources<'a> {
         Ok(Self { path, pattern })
     }
 
+    /// Returns the path of the source, or that of each tenant.
+    pub(super) fn files(&self) -> Result<Vec<PathBuf>, CliError> {
+        let Some(pattern) = &self.pattern else { return Ok(vec![self.path.into()]) };
+        let root = pattern.root().display();
+        let names = pattern.list().map_err(|error| CliError::unavailable(format!("cannot list {root}: {error}")))?;
+        Ok(names.iter().map(|name| pattern.path(name)).collect())
+    }
+
     /// Gives the daemon of a single source time to follow a migration. Returns the tables that it has not followed.
     pub(super) fn await_captures(&self) -> Vec<String> {
         const TIMEOUT: Duration = Duration::from_secs(15);

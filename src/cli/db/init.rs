@@ -46,7 +46,7 @@ pub(super) fn init(context: &Context, example: bool, json: JsonFlag) -> Result<I
         maintenance::try_init(path, &config.source, example, |_| Ok::<_, CliError>(()))?;
     }
     let wal_notice = advice::announce(context, json, wal_notice)?;
-    let done = maintenance::init(path, &config.source, example)?;
+    let done = maintenance::init_for_data_of(config.capture.database.as_slice(), path, &config.source, example)?;
     // No application opens the outbox of an external capture.
     let is_external = config.capture.database.is_some();
     let settings = if is_external { ApplicationAdvice::default() } else { ApplicationAdvice::read(path)? };

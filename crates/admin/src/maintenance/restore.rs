@@ -80,7 +80,7 @@ impl PreparedRestore {
             ))
         })?;
         let file = sidecar(&database, &format!(".restore-{}", std::process::id()));
-        let backup::BackupReport { events, notes, .. } = backup::copy_backup(backup, &file)?;
+        let backup::BackupReport { events, notes, .. } = backup::copy_backup(backup, &file, &database)?;
         let mut candidate = Self { database, file, events, notes, has_later_events: false, is_merged: false, lock };
         let mut opened = connection::open(&candidate.file, Access::Write, &ConnectionSettings::default())?;
         upgrade::upgrade_without_backup(&mut opened.conn, backup)?;
@@ -368,6 +368,16 @@ mod tests {
         for file in [database.clone(), lock_file::lock_path(&database)] {
             assert_eq!(std::fs::metadata(&file).unwrap().mode() & 0o777, 0o660, "{}", file.display());
         }
+    }
+
+    #[test]
+    fn temporary_file_is_as_private_as_the_database_whose_events_it_gets() {
+        use std::os::unix::fs::PermissionsExt;
+        let (_dir, database, copy) = crashed();
+        std::fs::set_permissions(&database, std::fs::Permissions::from_mode(0o600)).unwrap();
+        std::fs::set_permissions(&copy, std::fs::Permissions::from_mode(0o644)).unwrap();
+        let prepared = PreparedRestore::prepare(&database, &copy).unwrap();
+        assert_eq!(std::fs::metadata(&prepared.file).unwrap().mode() & 0o777, 0o600);
     }
 
     #[test]

@@ -167,13 +167,19 @@ pub fn open_outbox(path: &Path, settings: &ConnectionSettings) -> Result<OpenedC
 
 /// Like [`open_outbox`], with any access mode.
 pub fn open_in_current_mode(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<OpenedConnection> {
-    open_with(path, access, || connect(path, access, settings))
+    open_with(path, access, &[], || connect(path, access, settings))
+}
+
+/// Like [`open_in_current_mode`] with [`Access::Create`], for a database that will hold data from `originals`. A new
+/// file is no more readable than any of them.
+pub fn open_or_create(path: &Path, originals: &[PathBuf], settings: &ConnectionSettings) -> Result<OpenedConnection> {
+    open_with(path, Access::Create, originals, || connect(path, Access::Create, settings))
 }
 
 /// Like [`open_outbox`], with a writable connection to `path` that exists already and keeps its parsed schema.
 pub fn reopen(conn: Connection, path: &Path, settings: &ConnectionSettings) -> Result<OpenedConnection> {
     let settings = ConnectionSettings { autocheckpoint: settings.autocheckpoint && may_checkpoint(path), ..*settings };
-    open_with(path, Access::Write, || {
+    open_with(path, Access::Write, &[], || {
         configure(&conn, Access::Write, &settings).map_err(|e| e.with_path(path))?;
         Ok(conn)
     })
@@ -198,12 +204,17 @@ pub fn open_again(path: &Path, settings: &ConnectionSettings) -> Result<Connecti
     Ok(conn)
 }
 
-fn open_with(path: &Path, access: Access, connect: impl FnOnce() -> Result<Connection>) -> Result<OpenedConnection> {
+fn open_with(
+    path: &Path,
+    access: Access,
+    originals: &[PathBuf],
+    connect: impl FnOnce() -> Result<Connection>,
+) -> Result<OpenedConnection> {
     if access != Access::Read {
         orphaned_wal::ensure_safe_to_write(path)?;
     }
     let is_new = FileIdentity::from_path(path).is_none();
-    let conn = open_suitable(path, access, connect)?;
+    let conn = open_suitable(path, access, originals, connect)?;
     Ok(OpenedConnection { conn, notes: Vec::from_iter(file_system_warning(path)), wal_conversion: None, is_new })
 }
 
@@ -264,7 +275,7 @@ pub fn wal_conversion_notice(path: &Path) -> Result<Option<String>> {
 
 /// Like [`open`], but leaves the journal mode unchanged.
 pub fn open_without_conversion(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
-    open_suitable(path, access, || connect(path, access, settings))
+    open_suitable(path, access, &[], || connect(path, access, settings))
 }
 
 /// Opens a writable connection for [`guest`](super::guest), without parsing the schema.
@@ -272,12 +283,17 @@ pub fn open_without_conversion(path: &Path, access: Access, settings: &Connectio
 /// As the last connection it checkpoints the WAL when it closes, whatever the settings say. A replicator that is running
 /// has the file open.
 pub(super) fn open_as_guest(path: &Path, settings: &ConnectionSettings) -> Result<Connection> {
-    let conn = open_suitable(path, Access::Write, || open_for_checkpoints(path, settings))?;
+    let conn = open_suitable(path, Access::Write, &[], || open_for_checkpoints(path, settings))?;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).step("configure the connection")?;
     Ok(conn)
 }
 
-fn open_suitable(path: &Path, access: Access, connect: impl FnOnce() -> Result<Connection>) -> Result<Connection> {
+fn open_suitable(
+    path: &Path,
+    access: Access,
+    originals: &[PathBuf],
+    connect: impl FnOnce() -> Result<Connection>,
+) -> Result<Connection> {
     let existed = FileIdentity::from_path(path);
     match existed {
         Some(_) => check_suitable(path)?,
@@ -298,7 +314,7 @@ fn open_suitable(path: &Path, access: Access, connect: impl FnOnce() -> Result<C
         None => {
             check_local(path, parent_dir(path))?;
             // If this fails, opening the connection reports the cause.
-            let _ = permissions::create_database_file(path);
+            let _ = permissions::create_database_file(path, originals);
         }
     }
     orphaned_wal::ensure_safe_to_open(path)?;

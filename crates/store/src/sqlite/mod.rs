@@ -27,6 +27,7 @@ pub mod math;
 pub mod orphaned_wal;
 pub mod permissions;
 pub mod range_order;
+mod readers;
 pub mod secure_delete;
 pub mod separate_wal;
 pub(crate) mod span;

@@ -1,16 +1,17 @@
 //! File ownership and permissions of a database.
 //!
-//! Files that belong to a database are created for the same users as the database itself.
+//! Files that belong to a database are created for the same users as the database itself. A file that gets data from
+//! another one, its *original*, admits no user who cannot read the original.
 //!
 //! SQLite reports "attempt to write a readonly database" for many causes: a -wal file left by an administrator's shell,
 //! a directory that is not writable, a read-only mount. [`diagnose_permissions`] names the file, its owner and the
 //! command that fixes it. It uses only stat(2) and access(2), because closing a descriptor would drop SQLite's locks on
 //! the file.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, StatVfsMountFlags};
 use rustix::io::Errno;
@@ -18,6 +19,7 @@ use rustix::io::Errno;
 use crate::platform;
 use crate::sqlite::accounts::{Accounts, SystemAccounts};
 use crate::sqlite::connection::{parent_dir, sidecar};
+use crate::sqlite::readers::Users;
 
 /// Sets the owner, group and mode of an open file. Uses the descriptor because the path may have been replaced.
 ///
@@ -35,36 +37,81 @@ pub(crate) fn set_ownership(file: &File, (uid, gid): (u32, u32), mode: u32) -> i
     if after.mode() & 0o777 == mode { Ok(()) } else { file.set_permissions(std::fs::Permissions::from_mode(mode)) }
 }
 
-/// Creates an empty file for a backup, with the owner and permissions of `original`. On a file system without
-/// permissions, such as exFAT, the mount options decide instead.
+/// Creates an empty file for a backup, with the owner and permissions of `original`, except for the users whom a
+/// directory keeps from `original`. On a file system without permissions, such as exFAT, the mount options decide
+/// instead.
 ///
 /// # Errors
 /// Fails if the file exists or cannot be created.
 pub fn create_like(file: &Path, original: &Path) -> io::Result<()> {
-    let metadata = std::fs::metadata(original)?;
+    create_with_mode(file, original, inherited_mode(file, original)?)
+}
+
+/// Like [`create_like`], for a database that is restored from `backup` after its loss. A group that shares the
+/// database's directory keeps its access, wherever the backup was stored.
+pub fn create_restored(file: &Path, backup: &Path) -> io::Result<()> {
+    let dir = parent_dir(file).metadata()?;
+    let metadata = backup.metadata()?;
+    let is_shared = is_group_writable(&dir) && dir.gid() == metadata.gid();
+    let of_group = if is_shared { metadata.mode() & 0o070 } else { 0 };
+    create_with_mode(file, backup, inherited_mode(file, backup)? | of_group)
+}
+
+/// Returns the mode for `file` that admits no reader who cannot read `original`.
+pub fn inherited_mode(file: &Path, original: &Path) -> io::Result<u32> {
+    let metadata = original.metadata()?;
+    let keep = |users: Users, bits| if users.can_read(original, parent_dir(file)) { metadata.mode() & bits } else { 0 };
     // The original may be read-only, but the copy has yet to be written.
-    match set_ownership(&create_private_file(file)?, (metadata.uid(), metadata.gid()), metadata.mode() & 0o777 | 0o600)
-    {
+    let of_owner = metadata.mode() & 0o700 | 0o600;
+    Ok(of_owner | keep(Users::Group(metadata.gid()), 0o070) | keep(Users::Everyone, 0o007))
+}
+
+/// Creates an empty file with the owner and the group of `original`.
+fn create_with_mode(file: &Path, original: &Path, mode: u32) -> io::Result<()> {
+    let metadata = original.metadata()?;
+    match set_ownership(&create_private_file(file)?, (metadata.uid(), metadata.gid()), mode) {
         Err(e) if matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported) => Ok(()),
         other => other,
     }
 }
 
-/// Creates an empty file for a new database, accessible to the current user and, if the directory is group-writable, to
-/// its group. If the current user is root, the directory's owner becomes the file's owner.
+/// Creates an empty file for a new database, which will hold data from `originals`.
+///
+/// The current user has access. So has the directory's group, if it can write the directory and read all `originals`.
+/// If the current user is root, the directory's owner becomes the file's owner.
 ///
 /// # Errors
 /// Fails if the file exists or cannot be created.
-pub fn create_database_file(file: &Path) -> io::Result<()> {
-    let dir = std::fs::metadata(parent_dir(file))?;
+pub fn create_database_file(file: &Path, originals: &[PathBuf]) -> io::Result<()> {
+    let directory = parent_dir(file);
+    let dir = directory.metadata()?;
     let created = create_private_file(file)?;
     let creator = created.metadata()?.uid();
-    let owner = if creator == 0 { dir.uid() } else { creator };
-    match dir.mode() & 0o020 {
-        0 if owner == creator => Ok(()),
-        0 => set_ownership(&created, (owner, dir.gid()), 0o600),
-        _ => set_ownership(&created, (owner, dir.gid()), 0o660),
+    let mut owner = if creator == 0 { dir.uid() } else { creator };
+    if is_group_writable(&dir) {
+        let is_readable = |original: &PathBuf| Users::Group(dir.gid()).can_read(original, directory);
+        if originals.iter().all(is_readable) {
+            return set_ownership(&created, (owner, dir.gid()), 0o660);
+        }
+        if owner == 0 {
+            // A daemon that runs as the application's user cannot rely on the group.
+            owner = originals.first().and_then(|original| owner_in_group(original, dir.gid())).unwrap_or(0);
+        }
     }
+    if owner == creator { Ok(()) } else { set_ownership(&created, (owner, dir.gid()), 0o600) }
+}
+
+fn is_group_writable(metadata: &Metadata) -> bool {
+    metadata.mode() & 0o020 != 0
+}
+
+/// Returns the owner of a file, if that user is in the group.
+fn owner_in_group(file: &Path, gid: u32) -> Option<u32> {
+    let metadata = file.metadata().ok()?;
+    let uid = metadata.uid();
+    let groups = SystemAccounts.primary_group(uid).map(|primary| SystemAccounts.group_list(uid, primary));
+    let is_member = metadata.gid() == gid || groups.is_some_and(|groups| groups.contains(&gid));
+    is_member.then_some(uid)
 }
 
 fn create_private_file(file: &Path) -> io::Result<File> {
@@ -219,6 +266,39 @@ mod tests {
         assert!(!mode_suits_all_users(0o660, false) && !mode_suits_all_users(0o664, false));
         assert!(mode_suits_all_users(0o660, true));
         assert!([0o600, 0o644, 0o666].into_iter().all(|mode| mode_suits_all_users(mode, false)));
+    }
+
+    #[test]
+    fn new_file_admits_no_user_who_cannot_read_its_original() {
+        let set_mode = |path: &Path, mode| std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap();
+        // The modes of the original's directory and of the original, and then those of the new files.
+        for (directory_mode, original_mode, [database, backup, restored]) in [
+            (0o755, 0o644, [0o660, 0o644, 0o644]),
+            (0o755, 0o600, [0o600, 0o600, 0o600]),
+            (0o750, 0o644, [0o660, 0o640, 0o640]),
+            (0o700, 0o664, [0o600, 0o600, 0o660]),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let [source, shared] = ["source", "shared"].map(|name| dir.path().join(name));
+            std::fs::create_dir_all(source.join("data")).unwrap();
+            std::fs::create_dir(&shared).unwrap();
+            std::fs::write(source.join("data/app.db"), "").unwrap();
+            let link = shared.join("link.db");
+            std::os::unix::fs::symlink(source.join("data/app.db"), &link).unwrap();
+            // This directory is above both files, so it keeps the same users from both.
+            set_mode(dir.path(), 0o700);
+            set_mode(&shared, 0o775);
+            set_mode(&source, directory_mode);
+            set_mode(&source.join("data"), 0o755);
+            set_mode(&link, original_mode);
+
+            let files = ["database", "backup", "restored"].map(|name| shared.join(name));
+            create_database_file(&files[0], std::slice::from_ref(&link)).unwrap();
+            create_like(&files[1], &link).unwrap();
+            create_restored(&files[2], &link).unwrap();
+            let modes = files.map(|file| file.metadata().unwrap().mode() & 0o777);
+            assert_eq!(modes, [database, backup, restored], "{original_mode:o} in {directory_mode:o}");
+        }
     }
 
     #[test]
