@@ -573,7 +573,7 @@ groups:
       - alert: OutboxdProblem
         # The problems that have no alert of their own. A lost connection raises OutboxdDisconnected.
         expr: >-
-          outboxd_problems{kind=~"objects_missing|tables_dropped|state_unreadable|stream_lost_events|stream_unchecked|wal_orphaned|path_missing|source_taken"} > 0
+          outboxd_problems{kind=~"objects_missing|tables_dropped|state_unreadable|stream_lost_events|stream_unchecked|erased_messages_returned|wal_orphaned|path_missing|source_taken"} > 0
           or (outboxd_problems{kind="nats_unavailable"} > 0 and on (job, instance) outboxd_nats_connected == 1)
         for: 15m
         labels: { severity: ticket }

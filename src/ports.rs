@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use outboxd_admin::erase::related::{References, RelatedRows};
+use outboxd_admin::erase::stream::Erasures;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::rate_limiter::SharedRateLimiter;
 use outboxd_event::{AggregateKey, Millis, Seq};
@@ -127,6 +128,8 @@ pub(crate) struct MessageSearch {
     pub filters: BTreeSet<String>,
     /// The stream sequences that rows have recorded, each with its event's ID.
     pub recorded: Vec<(u64, String)>,
+    /// If set, only the messages count that these erasures have removed before, and no consumer is owed them.
+    pub erasures: Option<Arc<Erasures>>,
 }
 
 /// The result of a [`MessageSearch`].
@@ -136,6 +139,8 @@ pub(crate) struct FoundMessages {
     pub stream_created: String,
     /// The `seq` of each message's event, by stream sequence.
     pub messages: BTreeMap<u64, Seq>,
+    /// The aggregates of `messages`.
+    pub aggregates: BTreeSet<AggregateKey>,
     /// The newest message of each aggregate with its payload, if that is a deletion. One that has only its key is not
     /// among `messages`.
     pub last_deletions: BTreeMap<AggregateKey, InboundMessage>,

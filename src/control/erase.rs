@@ -21,7 +21,8 @@ use crate::ports::{FoundMessages, MessageSearch, StreamEraser};
 use outboxd_admin::dev;
 use outboxd_admin::erase::reassigned::ReassignedRow;
 use outboxd_admin::erase::{
-    AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered, empty_wal_beside_capture,
+    AggregateName, Aggregates, EraseProgress, EraseStep, ErasureScope, Inventory, Publications, Undelivered,
+    empty_wal_beside_capture,
 };
 use outboxd_capture as capture;
 use outboxd_capture::external::erase::emitted_rows::EmittedRows;
@@ -171,7 +172,7 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
         run.note(messages.failures, messages.missing_streams);
         return Ok(run.finish(logged.as_ref()));
     }
-    run.begin().await?;
+    run.begin(inventory.last_seq).await?;
     run.snapshot_reassigned().await?;
     run.keep_deletions(&inventory.deletions, &read_back).await?;
     run.erase_rows(&inventory).await?;
@@ -317,6 +318,7 @@ impl<F: EraseFrontEnd> Run<'_, F> {
                 aggregates,
                 filters,
                 recorded,
+                erasures: None,
             };
             match eraser.find(search).await {
                 Ok(Some(found)) => self.accept(found, &mut messages),
@@ -351,9 +353,12 @@ impl<F: EraseFrontEnd> Run<'_, F> {
         }
     }
 
-    async fn begin(&mut self) -> Result<(), F::Error> {
+    async fn begin(&mut self, last_seq: Seq) -> Result<(), F::Error> {
         let EraseOrder { reason, force, .. } = self.order;
-        let begin = |aggregates| EraseStep::Begin { aggregates, reason: reason.clone(), force: *force };
+        let scope =
+            self.publishing.map(|publishing| ErasureScope { source: publishing.subjects.source.clone(), last_seq });
+        let begin =
+            |aggregates| EraseStep::Begin { aggregates, reason: reason.clone(), force: *force, scope: scope.clone() };
         self.series(&self.order.names(), AGGREGATES_PER_REQUEST, begin).await.map(drop)
     }
 

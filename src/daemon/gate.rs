@@ -13,6 +13,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
+use super::erased_messages::{ErasureKeeper, ErasureMemory};
 use super::restore_check::RestoreCheck;
 use crate::config::Config;
 use crate::database::DatabaseContext;
@@ -39,6 +40,7 @@ const NO_GENERATION: u64 = 0;
 pub(super) struct TenantLink {
     pub(super) marker: ComparedMarker,
     pub(super) memory: SharedGateMemory,
+    pub(super) erasures: ErasureMemory,
     /// One for each partition.
     pub(super) rate_limiters: Arc<[Arc<Mutex<SharedRateLimiter>>]>,
     pub(super) tuning: SharedTuning,
@@ -56,6 +58,8 @@ struct Shared {
     status: SharedDatabaseStatus,
     state: Mutex<GateState>,
     reported: watch::Sender<ConnectionState>,
+    /// See [`Gate::checked_connection`].
+    checked: watch::Sender<Option<u64>>,
     orders: mpsc::UnboundedSender<Order>,
 }
 
@@ -98,6 +102,8 @@ impl GatedBroker {
         let gate = Gate::new(settings, findings::clocks(&*context.clock));
         let (orders, received) = mpsc::unbounded_channel();
         let jobs = JobRunner::new(broker.clone(), context.clone(), RestoreCheck::new(config, source), may_publish);
+        let keeper = ErasureKeeper::new(broker.clone(), context.clone(), config, source, link.erasures.clone());
+        let (checked, checked_connection) = watch::channel(None);
         let this = Self(Arc::new(Shared {
             broker,
             link,
@@ -105,14 +111,24 @@ impl GatedBroker {
             clock: context.clock.clone(),
             status: context.shared_status.clone(),
             reported: watch::Sender::new(gate.reported().clone()),
+            checked,
             state: Mutex::new(GateState { gate, held: Vec::new() }),
             orders,
         }));
-        (this.clone(), Box::pin(this.run(jobs, received)))
+        let gate = this.clone();
+        let task = async move {
+            tokio::select! {
+                biased;
+                () = gate.run(jobs, received) => {}
+                () = keeper.run(checked_connection) => {}
+            }
+        };
+        (this, Box::pin(task))
     }
 
     /// Must be called before the relay learns of a pause or its end.
     pub(super) fn set_paused(&self, is_paused: bool) {
+        self.0.link.erasures.require_check();
         self.step(GateInput::Paused(is_paused));
     }
 
@@ -162,7 +178,7 @@ impl GatedBroker {
     }
 
     fn perform(&self, state: &mut GateState, effects: Vec<GateEffect>) {
-        let Shared { broker, link, status, reported, orders, .. } = &*self.0;
+        let Shared { broker, link, status, reported, checked, orders, .. } = &*self.0;
         // The task ends only when nothing can be published any more.
         let order = |order| drop(orders.send(order));
         for effect in effects {
@@ -187,6 +203,8 @@ impl GatedBroker {
                 GateEffect::Log(finding) => findings::log(&finding, status),
             }
         }
+        let connection = state.gate.checked_connection();
+        checked.send_if_modified(|previous| std::mem::replace(previous, connection) != connection);
     }
 
     /// Notifies the gate of the acks among these results.

@@ -21,6 +21,7 @@ mod capture;
 mod database;
 mod duplicate_source;
 pub(crate) mod embedded;
+mod erased_messages;
 mod gate;
 mod inboxes;
 mod maintenance;

@@ -15,17 +15,18 @@ use serde_json::json;
 use crate::config::{Nats, Stream};
 use crate::nats::JetStream;
 use crate::nats::api::RequestError;
-use crate::nats::inspector::Inspector;
+use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::{StreamEntry, StreamReader};
 use crate::ports::{DeletedMessages, EraserError, FoundMessages, MessageSearch, StreamEraser};
 use outboxd_admin::erase::deletions;
 use outboxd_admin::erase::related::{References, RelatedRows};
-use outboxd_event::AggregateKey;
+use outboxd_admin::erase::stream::Witness;
 use outboxd_event::headers::percent_decode;
 use outboxd_event::inbound::identity::{EventBody, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::stored_event::StoredEvent;
 use outboxd_event::jetstream::subject::matches;
+use outboxd_event::{AggregateKey, time};
 
 /// Deletions in flight. Each makes the server rewrite part of a block, and must finish within the timeout of a request.
 const CONCURRENT_DELETES: usize = 8;
@@ -97,6 +98,24 @@ impl JetStream {
         let settings = self.worker.lock().settings.clone();
         Eraser { nats: settings.nats.clone(), stream: settings.stream.clone() }
     }
+
+    /// Returns the newest message of the relay's stream, and whether the stream still has an `earlier` one.
+    pub(crate) async fn read_witness(&self, earlier: Option<&Witness>) -> Result<(Option<Witness>, bool), EraserError> {
+        let context = self.read_context().await.ok_or_else(|| request_failure(StreamReadError::disconnected()))?;
+        let reader = StreamReader::open(context).await.map_err(request_failure)?;
+        let info = &reader.info;
+        let witness = |stream_seq, stored_at| Witness { stream_created: info.created.clone(), stream_seq, stored_at };
+        let newest = time::parse(&info.state.last_ts).map(|stored_at| witness(info.state.last_seq, stored_at));
+        let newest = newest.filter(|_| info.state.messages > 0);
+        let Some(earlier) = earlier else { return Ok((newest, false)) };
+        if newest.as_ref() == Some(earlier) {
+            return Ok((newest, true));
+        }
+        // A message that cannot be read proves nothing.
+        let entry = reader.first(earlier.stream_seq, ">").await.ok().flatten();
+        let found = entry.map(|entry| witness(entry.message.stream_seq, entry.message.stored_at / 1_000_000));
+        Ok((newest, found.as_ref() == Some(earlier)))
+    }
 }
 
 /// Uses the settings that are in effect at each call.
@@ -126,7 +145,8 @@ async fn find(reader: &StreamReader, search: &MessageSearch) -> Result<FoundMess
     let stream = search.stream.clone();
     let stream_created = reader.info.created.clone();
     let mut found = FoundMessages { stream, stream_created, ..FoundMessages::default() };
-    let consumers = match durable_consumers(reader).await {
+    let listed = if search.erasures.is_some() { Ok(Vec::new()) } else { durable_consumers(reader).await };
+    let consumers = match listed {
         Err(denied @ RequestError::Denied { .. }) => {
             found.unknown_consumers = Some(request_failure(denied));
             Vec::new()
@@ -222,13 +242,17 @@ struct Collector<'a> {
 impl Collector<'_> {
     fn add(&mut self, entry: StreamEntry) {
         let message = &entry.message;
-        let MessageSearch { source, tenant, former_sources, aggregates, .. } = self.search;
+        let MessageSearch { source, tenant, former_sources, aggregates, erasures, .. } = self.search;
         let parsed = StoredEvent::with_source(message);
         let Some((event, sender)) = parsed.filter(|(event, _)| aggregates.contains(&event.key)) else { return };
         let header = message.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("Outboxd-Tenant"));
         let is_of_tenant =
             tenant.is_some() && header.and_then(|(_, name)| percent_decode(name)).as_deref() == tenant.as_deref();
-        if sender != *source && !is_of_tenant {
+        if let Some(erasures) = erasures {
+            if !erasures.cover(&event, &sender, source) {
+                return;
+            }
+        } else if sender != *source && !is_of_tenant {
             if former_sources.contains(&sender) {
                 self.found.other_sources.insert(sender);
             } else if self.found.unrelated_sources.len() < NAMED_SOURCES {
@@ -244,6 +268,7 @@ impl Collector<'_> {
         if is_reduced || self.found.messages.insert(event.stream_seq, event.seq).is_some() {
             return;
         }
+        self.found.aggregates.insert(event.key.clone());
         for consumer in self.consumers.iter().filter(|consumer| consumer.is_owed(event.stream_seq, &event.subject)) {
             *self.found.unread.entry((event.key.clone(), consumer.config.durable_name.clone())).or_default() += 1;
         }

@@ -25,7 +25,7 @@ use crate::telemetry::heartbeat::LoopStatus;
 pub(crate) use activity::Activity;
 pub(crate) use database::{
     CaptureLog, ConsumerState, ConsumerStatus, DatabasePhase, DatabaseProblems, LiveDatabaseStatus, LiveWebhookStatus,
-    ParkedAggregate, loss_remedy,
+    ParkedAggregate, ReturnedMessages, loss_remedy,
 };
 pub use database::{RelayRole, SharedDatabaseStatus};
 use outboxd_event::jetstream::types::Outage;

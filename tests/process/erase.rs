@@ -3,7 +3,9 @@
 mod captures;
 mod deleted_rows;
 mod documents;
+mod free_pages;
 mod related;
+mod restored_stream;
 mod returned;
 mod shop;
 mod streams;

@@ -163,6 +163,11 @@ impl Gate {
         self.reason.as_deref().filter(|_| !self.is_paused)
     }
 
+    /// Returns the generation of the connection, if the leader has checked it since the last pause.
+    pub fn checked_connection(&self) -> Option<u64> {
+        self.admitted.filter(|_| self.is_admitted())
+    }
+
     /// Returns whether the publishers' requests must be kept until [`GateEffect::Release`].
     pub fn holds_requests(&self) -> bool {
         self.holds_requests

@@ -21,6 +21,7 @@ use crate::held::HeldFile;
 use crate::identity;
 use crate::types::{FileState, Inspection, Ownership, Task, WithStats};
 pub use last_ack::ConnectedStream;
+use outboxd_admin::erase;
 use outboxd_admin::maintenance::retention::clock::ProcessTime;
 use outboxd_admin::maintenance::retention::{RetentionClass, schedule};
 use outboxd_admin::maintenance::{lock, session};
@@ -75,6 +76,7 @@ pub struct InspectCache {
     stats_not_before: Option<Instant>,
     /// `None` if the file is paused, or will be opened to publish anyway.
     last_ack: Option<Box<last_ack::LastAck>>,
+    has_erasures: bool,
 }
 
 impl InspectCache {
@@ -86,6 +88,11 @@ impl InspectCache {
     /// Returns whether the file has published events, and a relay would check the stream for them now.
     pub fn can_be_checked(&self) -> bool {
         self.last_ack.is_some()
+    }
+
+    /// Returns whether a relay would check the stream for the file's erased messages now.
+    pub fn has_erasures(&self) -> bool {
+        self.has_erasures
     }
 }
 
@@ -249,6 +256,7 @@ impl Inspector<'_> {
         let now = self.now;
         let pause = pause::read(conn)?;
         self.cache.last_ack = None;
+        self.cache.has_erasures = false;
         if let Some(pause) = pause {
             // The pause lasts until a daemon removes it.
             add_task(state, Task::Housekeeping, Some(pause.ends_at(now).unwrap_or(0)), now);
@@ -259,6 +267,7 @@ impl Inspector<'_> {
             add_task(state, Task::Publish, if must_compare { Some(0) } else { found.due_at }, now);
             if found.due_at != Some(0) {
                 self.cache.last_ack = last_ack::LastAck::read(conn)?;
+                self.cache.has_erasures = erase::stream::needs_checks(conn)?;
             }
         }
         self.find_deliveries(conn, state, pause.is_some())?;

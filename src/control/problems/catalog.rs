@@ -97,6 +97,8 @@ catalog! {
     NatsUnavailable: "nats_unavailable", Nats, FAIL, Check::probed("nats", Warn), Some(Stalled);
     StreamLostEvents: "stream_lost_events", Nats, FAIL, Check::new("published events", Warn), Some(Warning);
     StreamUnchecked: "stream_unchecked", Nats, WARN, Check::new("stream checks", Warn), Some(Warning);
+    // A restore of the stream has brought erased messages back, and the daemon cannot delete them.
+    ErasedMessagesReturned: "erased_messages_returned", Nats, WARN, Check::new("erased messages", Warn), Some(Warning);
     DiskLow: "disk_low", Disk, FAIL, Check::new("disk", Warn), None;
     DiskFilling: "disk_filling", Disk, WARN, Check::new("disk", Warn), None;
     // A symbolic link in `database.path` is gone or dangles.

@@ -251,6 +251,7 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Found<'a>) {
     let lost = present(&problems.stream_lost);
     found.add_if(StreamLostEvents, lost, |why| outbox::stream_lost_events(why, problems.stream_loss_kind()));
     found.add_if(StreamUnchecked, present(&problems.stream_unchecked), outbox::stream_unchecked);
+    found.add_if(ErasedMessagesReturned, problems.erased_messages_returned.as_ref(), outbox::erased_messages_returned);
     found.add_if(WalKept, present(&problems.wal_kept), database::wal_kept);
 }
 

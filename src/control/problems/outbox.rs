@@ -4,8 +4,8 @@ use super::description::Description;
 use super::facts::ParkedFacts;
 use crate::control::status::PauseEnd;
 use crate::control::status::RelayStatus;
-use crate::telemetry::humanize::{count, count_with, duration};
-use crate::telemetry::shared_status::{NatsStatus, loss_remedy};
+use crate::telemetry::humanize::{abridged, count, count_with, duration};
+use crate::telemetry::shared_status::{NatsStatus, ReturnedMessages, loss_remedy};
 use outboxd_admin::reports::statistics::{OutboxCounts, Retries};
 use outboxd_event::Millis;
 use outboxd_relay::refill::state_machine::LossKind;
@@ -35,6 +35,17 @@ pub(super) fn stream_lost_events(why: &str, kind: LossKind) -> Description {
 pub(super) fn stream_unchecked(why: &str) -> Description {
     let fix = "remove that cause and restart the daemon; see stream_unchecked in docs/troubleshooting.md";
     Description::with_fix("A safety check was skipped", why, fix)
+}
+
+pub(super) fn erased_messages_returned(ReturnedMessages { aggregates, error }: &ReturnedMessages) -> Description {
+    let cause = format!("the daemon cannot delete the messages of {}: {error}", abridged(aggregates));
+    let options = aggregates.iter().flat_map(|aggregate| ["--aggregate", aggregate]);
+    let erase = suggest!(Erase).args(options).args(["--reason", "TEXT"]);
+    let fix = format!(
+        "allow the daemon's NATS user to delete messages, and the daemon retries; or run `{erase}` with a NATS user who \
+         may, which also erases the later events of a reused id"
+    );
+    Description::with_fix("The stream has erased messages again", &cause, &fix)
 }
 
 pub(super) fn paused(until: Millis) -> Description {

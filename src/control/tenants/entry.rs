@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use super::peers::{Peers, Profile};
 use crate::control::problems::{self, Facts, ParkedFacts, Problem, ProblemKind, TenantFacts, WebhookFacts};
 use crate::control::status::{PauseEnd, Status, TenantProblem, TenantSummary, TenantWebhook};
-use crate::telemetry::shared_status::{DatabaseProblems, LiveDatabaseStatus, ParkedAggregate, SharedDatabaseStatus};
+use crate::telemetry::shared_status::{
+    DatabaseProblems, LiveDatabaseStatus, ParkedAggregate, ReturnedMessages, SharedDatabaseStatus,
+};
 use outboxd_admin::reports::statistics::{Damage, DatabaseStats, OutboxCounts, WebhookBacklog};
 use outboxd_event::{Millis, time};
 use outboxd_relay::refill::state_machine::LossKind;
@@ -58,6 +60,7 @@ pub(super) struct Remembered {
     stream_lost: String,
     stream_loss_kind: LossKind,
     stream_unchecked: String,
+    erased_messages_returned: Option<ReturnedMessages>,
     relay_blocked: String,
 }
 
@@ -66,6 +69,7 @@ impl Remembered {
     pub(super) fn problems(&self) -> DatabaseProblems {
         let mut problems = DatabaseProblems {
             stream_unchecked: self.stream_unchecked.clone(),
+            erased_messages_returned: self.erased_messages_returned.clone(),
             relay_blocked: self.relay_blocked.clone(),
             ..Default::default()
         };
@@ -124,6 +128,7 @@ impl Entry {
             stream_lost: live.problems.stream_lost.clone(),
             stream_loss_kind: live.problems.stream_loss_kind(),
             stream_unchecked: live.problems.stream_unchecked.clone(),
+            erased_messages_returned: live.problems.erased_messages_returned.clone(),
             relay_blocked: live.problems.relay_blocked.clone(),
         };
         self.remembered = (remembered != Remembered::default()).then(|| Box::new(remembered));

@@ -92,8 +92,7 @@ impl JobRunner {
                 %stream,
                 events,
                 "the stream has lost events; republishing the lost events that the outbox still retains, before any \
-                 newer events; if the server's store was restored from a backup, repeat the erasures that were made \
-                 after the backup"
+                 newer events"
             );
         }
         let kind = match job {

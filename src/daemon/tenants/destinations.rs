@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::config::Config;
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::Destinations;
+use crate::daemon::erased_messages::ErasureMemory;
 use crate::daemon::gate::{SharedGateMemory, TenantLink};
 use crate::ports::{
     Clock, ConnectionState, EndpointShare, EndpointTurn, SharedTuning, WebhookEndpoint, WebhookEndpoints,
@@ -35,6 +36,7 @@ mod dispatcher;
 pub(super) struct TenantMemory {
     pub(super) marker: ComparedMarker,
     pub(super) gate: SharedGateMemory,
+    pub(super) erasures: ErasureMemory,
     webhooks: Arc<Mutex<Vec<RememberedWebhook>>>,
     has_asked: Arc<AtomicBool>,
 }
@@ -124,6 +126,7 @@ impl SharedDestinations {
         let link = TenantLink {
             marker: memory.marker.clone(),
             memory: memory.gate.clone(),
+            erasures: memory.erasures.clone(),
             rate_limiters: self.rate_limiters.clone(),
             tuning: self.tuning.clone(),
         };

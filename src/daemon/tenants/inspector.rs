@@ -58,6 +58,11 @@ impl InspectionMemory {
         self.0.lock().cache.can_be_checked()
     }
 
+    /// See [`InspectCache::has_erasures`].
+    pub(super) fn has_erasures(&self) -> bool {
+        self.0.lock().cache.has_erasures()
+    }
+
     pub(super) fn forget_failure(&self) {
         self.0.lock().failure = None;
     }

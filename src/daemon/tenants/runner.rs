@@ -96,6 +96,9 @@ struct KnownFile {
 
 impl KnownFile {
     fn needs_check(&self, stream: &ConnectedStream, now: Millis) -> bool {
+        if self.memory.has_erasures() && self.history.erasures.is_check_due(stream.generation) {
+            return true;
+        }
         let gate = &self.history.gate;
         if gate.is_checked_on(stream.generation) {
             gate.is_recheck_due(&stream.capabilities) && self.memory.can_be_checked()

@@ -236,6 +236,9 @@ pub struct DatabaseProblems {
     /// none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stream_unchecked: String,
+    /// The erased messages that the stream has again, and that the daemon cannot delete. Absent if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub erased_messages_returned: Option<ReturnedMessages>,
     /// Why this database may not use a working connection to NATS. Known only inside the daemon, for its tenants.
     #[serde(skip)]
     pub relay_blocked: String,
@@ -255,6 +258,16 @@ pub struct DatabaseProblems {
     /// Whether `uncaptured` is known to describe only broken captures, and no missed changes.
     #[serde(skip)]
     pub omits_missed_changes: bool,
+}
+
+/// Erased messages that a restore of the stream has brought back.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ReturnedMessages {
+    /// Up to 100 of their aggregates, as `TYPE/ID`.
+    pub aggregates: Vec<String>,
+    /// Why the daemon cannot delete the messages.
+    pub error: String,
 }
 
 impl DatabaseProblems {

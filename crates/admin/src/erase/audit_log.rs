@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::places::Eraser;
 use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, inbound};
-use outboxd_event::AggregateKey;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{AggregateKey, Seq};
 use outboxd_inbox::store::columns;
 use outboxd_store::outbox::audit;
 use outboxd_store::sqlite::error::{Result, Step};
@@ -16,30 +16,40 @@ use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::values::text;
 
 pub(super) const VERB: &str = "erase";
+pub(super) const UNFINISHED: &str = "erase unfinished";
 
 /// The detail of an erasure's entry.
-#[derive(Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ErasureRecord {
-    reason: String,
-    forced: bool,
-    /// The aggregate's last version.
+    pub(super) reason: String,
+    pub(super) forced: bool,
+    /// The aggregate's last version. It can be too low if the application assigns the versions.
     pub(super) version: i64,
+    /// `None` without NATS, and in the entries of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) scope: Option<ErasureScope>,
+}
+
+/// Which of an aggregate's messages an erasure removes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErasureScope {
+    pub source: String,
+    /// Later events are not erased.
+    pub last_seq: Seq,
 }
 
 pub(super) fn record(
     tx: &Transaction<'_>,
     actor: &str,
     aggregate: &AggregateKey,
-    version: i64,
-    reason: &str,
-    forced: bool,
+    record: &ErasureRecord,
 ) -> Result<()> {
-    let detail = serde_json::json!(ErasureRecord { reason: reason.into(), forced, version });
+    let detail = serde_json::json!(record);
     audit::write(tx, actor, VERB, &AggregateName(aggregate.clone()).to_string(), &detail.to_string())
 }
 
 pub(super) fn record_unfinished(tx: &Transaction<'_>, actor: &str, aggregate: &AggregateName) -> Result<()> {
-    audit::write(tx, actor, "erase unfinished", &aggregate.to_string(), "some data was left; repeat the erasure")
+    audit::write(tx, actor, UNFINISHED, &aggregate.to_string(), "some data was left; repeat the erasure")
 }
 
 /// The detail of a discard: an outbox event, or an inbound `message`.

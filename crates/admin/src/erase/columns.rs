@@ -13,7 +13,6 @@ use outboxd_relay::webhook::store::{self, StoredWebhook};
 use outboxd_store::outbox::{lease, reconcile};
 use outboxd_store::schema::ddl;
 use outboxd_store::sqlite::error::{Result, Step};
-use outboxd_store::sqlite::secure_delete;
 use outboxd_store::sqlite::sql_text::literal;
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::values::text;
@@ -32,15 +31,12 @@ pub fn advance(tx: &Transaction<'_>, aggregate_type: &str) -> Result<Option<Excl
     let Some(mut exclusion) = Exclusion::read(tx, aggregate_type)? else { return Ok(None) };
     let mut editor = Editor::new(tx, &exclusion.columns)?;
     let started = Instant::now();
-    secure_delete::with(tx, || {
-        while let Some((after, last)) = exclusion.remaining {
-            exclusion.remaining = editor.edit_page(&mut exclusion, after, last)?.map(|after| (after, last));
-            if started.elapsed() >= TIME_BUDGET {
-                break;
-            }
+    while let Some((after, last)) = exclusion.remaining {
+        exclusion.remaining = editor.edit_page(&mut exclusion, after, last)?.map(|after| (after, last));
+        if started.elapsed() >= TIME_BUDGET {
+            break;
         }
-        Ok(())
-    })?;
+    }
     if editor.is_unguarded {
         tx.execute_batch(ddl::GUARD_UPDATE.sql).step(STEP)?;
     }

@@ -176,6 +176,23 @@ pub(super) fn read_back(tx: &Transaction<'_>, envelope: &str) -> Result<bool> {
     Ok(true)
 }
 
+/// Has a deletion published again with only its key, if `message` is the stream's only record of the deletion.
+pub(super) fn replace_message(tx: &Transaction<'_>, aggregate: &AggregateKey, message: &InboundMessage) -> Result<()> {
+    const IS_ACKED_AT: &str = "SELECT 1 FROM outbox_events WHERE seq = ?1 AND stream_seq = ?2";
+    if is_reduced_message(message) {
+        return Ok(());
+    }
+    if let Some(LastMessage::ReadBack(envelope)) = LastMessage::read(tx, aggregate, message)? {
+        return read_back(tx, &envelope).map(drop);
+    }
+    // A refill takes any message with the event's ID for the event.
+    let Some(deletion) = Deletion::find(tx, aggregate)?.filter(|deletion| deletion.is_reduced) else { return Ok(()) };
+    if tx.exists(IS_ACKED_AT, (deletion.seq, message.stream_seq.cast_signed())).step(ERASE)? {
+        replay::publish_anew(tx, deletion.seq)?;
+    }
+    Ok(())
+}
+
 /// Counts the reduced deletions that the stream has yet to get.
 pub fn count_unpublished(conn: &Connection, aggregates: &Aggregates) -> Result<u64> {
     const PENDING: &str = "SELECT 1 FROM outbox_events WHERE seq = ?1 AND status = 'pending'";

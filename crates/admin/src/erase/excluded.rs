@@ -9,7 +9,7 @@ use super::columns::{has_columns, without_columns};
 use outboxd_capture::{HiddenColumns, hidden_columns};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
-use outboxd_store::sqlite::{secure_delete, triggers};
+use outboxd_store::sqlite::triggers;
 
 const STEP: &str = "remove excluded columns from events";
 
@@ -36,5 +36,5 @@ pub fn remove_from(tx: &Transaction<'_>, event_ids: &[String]) -> Result<()> {
         Ok(())
     };
     // A trigger protects pending events.
-    secure_delete::with(tx, || triggers::without(tx, edit_all).step(STEP))
+    triggers::without(tx, edit_all).step(STEP)
 }

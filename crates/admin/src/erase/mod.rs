@@ -23,6 +23,7 @@ pub mod reassigned;
 pub mod related;
 pub(super) mod restore;
 pub mod secrets;
+pub mod stream;
 mod type_names;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,8 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
+use audit_log::ErasureRecord;
+pub use audit_log::ErasureScope;
 pub use outbound::Publications;
 use outboxd_capture as capture;
 use outboxd_capture::external::erase::emitted_rows;
@@ -42,7 +45,6 @@ use outboxd_store::outbox::{generation, versions};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::locks::LockInspector;
-use outboxd_store::sqlite::secure_delete;
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::wal::{self, TruncateResult};
 use outboxd_store::sqlite::writes::pacer::TIME_BUDGET;
@@ -151,7 +153,7 @@ impl Inventory {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum EraseStep {
     /// Secures the version counters, and writes the tombstones and the audit entries.
-    Begin { aggregates: Vec<AggregateName>, reason: String, force: bool },
+    Begin { aggregates: Vec<AggregateName>, reason: String, force: bool, scope: Option<ErasureScope> },
     /// Gives [reassigned] rows a fresh snapshot.
     Snapshot { rows: Vec<reassigned::ReassignedRow> },
     /// Reduces deletions to their keys.
@@ -180,12 +182,14 @@ pub struct EraseProgress {
 impl EraseStep {
     /// Handles the first items, until the [`TIME_BUDGET`] is used up.
     pub fn run(&self, tx: &Transaction<'_>, actor: &str) -> Result<EraseProgress> {
-        secure_delete::with(tx, || match self {
-            Self::Begin { aggregates, reason, force } => each(aggregates, |AggregateName(aggregate)| {
+        match self {
+            Self::Begin { aggregates, reason, force, scope } => each(aggregates, |AggregateName(aggregate)| {
                 let version = versions::secure(tx, aggregate, 0)?;
                 returned::forget(tx, aggregate)?;
                 returned::tombstone::record_erasure(tx, aggregate, version)?;
-                audit_log::record(tx, actor, aggregate, version, reason, *force).map(|()| true)
+                stream::require_checks(tx)?;
+                let record = ErasureRecord { reason: reason.clone(), forced: *force, version, scope: scope.clone() };
+                audit_log::record(tx, actor, aggregate, &record).map(|()| true)
             }),
             Self::Snapshot { rows } => each(rows, |row| reassigned::snapshot(tx, row).map(|()| true)),
             Self::Reduce { events } => {
@@ -212,7 +216,7 @@ impl EraseStep {
             Self::Unfinished { aggregates } => {
                 each(aggregates, |aggregate| audit_log::record_unfinished(tx, actor, aggregate).map(|()| true))
             }
-        })
+        }
     }
 }
 

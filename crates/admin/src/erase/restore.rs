@@ -9,13 +9,12 @@ use rusqlite::{Connection, Transaction};
 
 use super::audit_log::{ErasureRecord, VERB};
 use super::places::Eraser;
-use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, deletions, outbound};
+use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, deletions, outbound, stream};
 use outboxd_capture::external::restore::returned::tombstone;
 use outboxd_event::text::count;
 use outboxd_store::outbox::audit::{self, AuditEntry};
 use outboxd_store::outbox::{destinations, subjects, versions};
 use outboxd_store::sqlite::error::{Result, Step};
-use outboxd_store::sqlite::secure_delete;
 use outboxd_store::sqlite::statements::CachedStatements;
 
 pub(crate) const NO_HISTORY: &str = "the previous file is missing, is unreadable or belongs to another outbox, so \
@@ -48,7 +47,7 @@ pub(crate) fn prepare(tx: &Transaction<'_>, replaced: &Connection) -> Result<Opt
     if erasures.is_empty() {
         return Ok(None);
     }
-    let aggregates = secure_delete::with(tx, || repeat(tx, replaced, &erasures))?;
+    let aggregates = repeat(tx, replaced, &erasures)?;
     Ok((!aggregates.is_empty()).then(|| describe(&aggregates)))
 }
 
@@ -79,6 +78,7 @@ fn repeat(tx: &Transaction<'_>, replaced: &Connection, erasures: &[AuditEntry]) 
         tx.execute_cached(COPY, (at, actor, verb, target, detail)).step(ERASE)?;
         aggregates.insert(aggregate);
     }
+    stream::require_checks(tx)?;
     for aggregate in &aggregates {
         let version = versions::secure(tx, aggregate, 0)?;
         tombstone::carry_over(tx, replaced, aggregate, version)?;

@@ -17,7 +17,7 @@ use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::outbox::rows::{self, HasEvents};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
-use outboxd_store::sqlite::{secure_delete, triggers};
+use outboxd_store::sqlite::triggers;
 
 const STEP: &str = "remove secrets from captured events";
 
@@ -70,7 +70,7 @@ impl FlaggedEvents {
             Ok(())
         };
         // A trigger protects pending events. Dropping it would change the schema, which restarts the relay.
-        secure_delete::with(tx, || triggers::without(tx, edit_all).step(STEP))?;
+        triggers::without(tx, edit_all).step(STEP)?;
         for (aggregate_type, labels) in labels_by_type {
             removal.found.extend(screen::record_secrets(tx, &aggregate_type, labels)?);
         }

@@ -47,7 +47,9 @@ use outboxd_store::outbox::only_copies::OnlyCopies;
 use outboxd_store::outbox::rows::timestamp;
 use outboxd_store::schema::{meta, webhooks};
 use outboxd_store::sqlite::connection::{self, Synchronous};
+use outboxd_store::sqlite::disk_space::DiskSpace;
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::secure_delete;
 use outboxd_store::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 
 /// The time and row limits of one prefetch. A transaction deletes only prefetched rows.
@@ -325,6 +327,15 @@ impl DeleteResult {
 /// Deletes the first of these rows if they are still eligible. Stops after [`TIME_BUDGET`], because a row can be
 /// megabytes in size.
 pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Result<DeleteResult> {
+    /// Room in the WAL for the pages that one transaction overwrites.
+    const MIN_FREE_BYTES: u64 = 16 << 20;
+    let disk = DiskSpace::of(Path::new(tx.path().unwrap_or_default()));
+    let is_full = disk.is_some_and(|disk| disk.total > 0 && disk.free < MIN_FREE_BYTES);
+    let delete = || delete_rows(tx, class, ids);
+    if is_full { secure_delete::on_full_disk(tx, delete) } else { delete() }
+}
+
+fn delete_rows(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Result<DeleteResult> {
     if class == RetentionClass::Processed && own_records::is_replaying(tx)? {
         return Ok(DeleteResult { deleted: 0, processed: ids.len() });
     }

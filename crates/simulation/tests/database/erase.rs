@@ -120,7 +120,7 @@ impl TestDb {
     /// Does what precedes the deletion of the messages.
     fn empty(&self, force: bool) -> usize {
         let names = person().into_iter().map(AggregateName).collect();
-        self.steps(names, |aggregates| EraseStep::Begin { aggregates, reason: "request".into(), force });
+        self.steps(names, |aggregates| EraseStep::Begin { aggregates, reason: "request".into(), force, scope: None });
         let erase =
             |(place, rows): (&str, _)| self.steps(rows, |rows| EraseStep::Rows { place: place.into(), rows, force });
         self.inventory().rows.into_iter().map(erase).sum()
@@ -217,17 +217,14 @@ fn every_place_loses_the_data_of_the_aggregate_and_keeps_that_of_its_neighbor() 
 #[test]
 fn erased_payload_is_overwritten_and_leaves_the_wal() {
     let db = TestDb::new();
-    // Nothing else leaves a copy in free space.
-    db.run("PRAGMA secure_delete = ON");
     db.insert("p1", 1);
     db.publish_all();
-    db.run("PRAGMA secure_delete = OFF; PRAGMA wal_checkpoint");
+    db.run("PRAGMA wal_checkpoint");
     let files = [db.path.clone(), db.path.with_extension("db-wal")];
     assert!(files.iter().all(|file| contains_mark(file)));
     db.erase(false);
     erase::empty_wal(&db.path).unwrap();
     assert!(!files.iter().any(|file| contains_mark(file)));
-    assert_eq!(db.texts("SELECT secure_delete || '' FROM pragma_secure_delete"), ["0"]);
 }
 
 #[test]

@@ -10,6 +10,7 @@
 //! - A connection that [`open`] returns for writing is in WAL mode, unless it is the application's file of an
 //!   external capture.
 //! - The application's foreign keys are enforced.
+//! - A connection that may write overwrites what it deletes.
 
 use std::cell::{Cell, RefCell};
 use std::os::unix::ffi::OsStrExt;
@@ -29,6 +30,7 @@ use crate::sqlite::journal::{self, Journal};
 use crate::sqlite::lost_locks::LostLocks;
 use crate::sqlite::orphaned_wal;
 use crate::sqlite::permissions;
+use crate::sqlite::secure_delete;
 use crate::sqlite::separate_wal;
 use crate::sqlite::values;
 use crate::sqlite::wal;
@@ -442,6 +444,9 @@ fn configure_without_schema(conn: &Connection, access: Access, settings: &Connec
     let keeps_wal = is_reserved(conn)? || !settings.autocheckpoint;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keeps_wal).step(STEP)?;
     configure_queries(conn, access)?;
+    if access != Access::Read {
+        secure_delete::enable(conn)?;
+    }
     // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore these settings.
     conn.execute_batch("PRAGMA fullfsync = ON; PRAGMA checkpoint_fullfsync = ON").step(STEP)?;
     wal::install_commit_hook(conn, settings.autocheckpoint);
@@ -767,6 +772,20 @@ mod tests {
         let conn = try_open(&dir.path().join("a.db"), Access::Create).unwrap().conn;
         for pragma in ["fullfsync", "checkpoint_fullfsync"] {
             assert!(conn.pragma_query_value(None, pragma, |row| row.get::<_, bool>(0)).unwrap(), "{pragma}");
+        }
+    }
+
+    #[test]
+    fn every_writing_connection_overwrites_what_it_deletes() {
+        let dir = dir();
+        let path = dir.path().join("a.db");
+        let settings = ConnectionSettings::default();
+        let created = try_open(&path, Access::Create).unwrap().conn;
+        secure_delete::on_full_disk(&created, || Ok(())).unwrap();
+        let again = open_again(&path, &settings).unwrap();
+        let guest = open_as_guest(&path, &settings).unwrap();
+        for conn in [created, again, guest] {
+            assert_eq!(conn.pragma_query_value(None, "secure_delete", |row| row.get::<_, i64>(0)).unwrap(), 1);
         }
     }
 

@@ -80,6 +80,11 @@ impl Scene {
             }
             StreamLostEvents => database.problems.stream_lost = why(),
             StreamUnchecked => database.problems.stream_unchecked = why(),
+            ErasedMessagesReturned => {
+                let aggregates = vec!["users/42".into()];
+                let returned = crate::telemetry::shared_status::ReturnedMessages { aggregates, error: why() };
+                database.problems.erased_messages_returned = Some(returned);
+            }
             DiskLow => stats.sizes.disk_free_bytes = Some(1),
             DiskFilling => database.disk_full_at = Some(NOW + 180_000),
             PathMissing => database.problems.path_missing = why(),

@@ -12,18 +12,10 @@ use crate::external::store::{CapturedFile, State};
 use crate::external::{application, emit};
 use outboxd_store::sqlite::error::Result;
 use outboxd_store::sqlite::guest::writer::GuestWriter;
-use outboxd_store::sqlite::{secure_delete, wal};
+use outboxd_store::sqlite::wal;
 
 /// The most rows that one transaction prunes.
 const PRUNE_ROWS: usize = 500;
-
-/// What becomes of the bytes of the pruned rows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Remains {
-    /// The bytes stay in the file until their pages are reused.
-    Kept,
-    Overwritten,
-}
 
 /// The result of one transaction.
 enum Progress {
@@ -41,37 +33,26 @@ pub fn prune_change_log(own: &Connection) -> Result<Option<u64>> {
     let path = &state.file.path;
     let find_end = |snapshot: &Connection| log::last_finished_statement(snapshot, position);
     let Some(end) = read_log(own, path, find_end)? else { return Ok(Some(0)) };
-    let pruned = up_to(own, path, position, end, Remains::Kept)?;
+    let pruned = up_to(own, path, position, end)?;
     Ok(Some(pruned.unwrap_or(0)))
 }
 
 /// Prunes the log in the file `path` up to `end`, which must not be after `position`. Returns the number of rows, or
 /// `None` if the log has a gap.
-pub(crate) fn up_to(
-    own: &Connection,
-    path: &Path,
-    position: Position,
-    end: i64,
-    remains: Remains,
-) -> Result<Option<u64>> {
+pub(crate) fn up_to(own: &Connection, path: &Path, position: Position, end: i64) -> Result<Option<u64>> {
     // L3: the position must survive a power failure.
     wal::sync(Path::new(own.path().unwrap_or_default()))?;
     let Some(mut writer) = writer_if_owned(own, path)? else { return Ok(Some(0)) };
-    log_in_parts(&mut writer, position, end, remains)
+    log_in_parts(&mut writer, position, end)
 }
 
 /// Like [`up_to`], for a caller that has already synced `position` to disk. Uses as many transactions as the free space
 /// requires.
-pub(crate) fn log_in_parts(
-    writer: &mut GuestWriter,
-    position: Position,
-    end: i64,
-    remains: Remains,
-) -> Result<Option<u64>> {
+pub(crate) fn log_in_parts(writer: &mut GuestWriter, position: Position, end: i64) -> Result<Option<u64>> {
     let mut total = 0;
     let mut limit = PRUNE_ROWS;
     loop {
-        match writer.delete_within(&mut limit, |tx, rows| prune_part(tx, position, end, rows, remains))? {
+        match writer.delete_within(&mut limit, |tx, rows| prune_part(tx, position, end, rows))? {
             Progress::Pruned(rows) => total += rows,
             Progress::Done => break,
             Progress::Gap => return Ok(None),
@@ -81,18 +62,14 @@ pub(crate) fn log_in_parts(
     Ok(Some(total))
 }
 
-fn prune_part(tx: &Transaction<'_>, position: Position, end: i64, limit: usize, remains: Remains) -> Result<Progress> {
+fn prune_part(tx: &Transaction<'_>, position: Position, end: i64, limit: usize) -> Result<Progress> {
     let first = match log::continuity(tx, Some(position))? {
         Continuity::Intact { first, .. } if first < end => first,
         // The reader may have pruned beyond the position that was read here.
         Continuity::Intact { .. } | Continuity::Pruned { .. } | Continuity::Missing => return Ok(Progress::Done),
         Continuity::Broken(_) => return Ok(Progress::Gap),
     };
-    let prune = || log::prune(tx, position, end.min(first + limit as i64));
-    let rows = match remains {
-        Remains::Kept => prune()?,
-        Remains::Overwritten => secure_delete::with(tx, prune)?,
-    };
+    let rows = log::prune(tx, position, end.min(first + limit as i64))?;
     Ok(Progress::Pruned(rows))
 }
 

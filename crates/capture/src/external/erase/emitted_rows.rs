@@ -14,7 +14,6 @@ use outboxd_event::AggregateKey;
 use outboxd_store::outbox::replay::is_erased;
 use outboxd_store::outbox::rows;
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
-use outboxd_store::sqlite::secure_delete;
 use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The rows that one transaction deletes.
@@ -75,7 +74,7 @@ impl EmittedRows {
     pub fn delete(&self, own: &Connection) -> Result<()> {
         let Some(mut writer) = writer_if_owned(own, &self.path)? else { return Ok(()) };
         for rows in self.rows.chunks(ROWS_PER_TRANSACTION) {
-            writer.write(|tx| secure_delete::with(tx, || delete_rows(tx, rows)))?;
+            writer.write(|tx| delete_rows(tx, rows))?;
         }
         writer.sync()
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 
 use crate::common::cursor;
-use crate::external::admin::prune::{self, Remains, read_log};
+use crate::external::admin::prune::{self, read_log};
 use crate::external::admin::read_only;
 use crate::external::application;
 use crate::external::changes::compare::Scanner;
@@ -140,7 +140,7 @@ impl LoggedRows {
     pub fn prune(&self, own: &Connection) -> Result<bool> {
         let position = State::read(own, None)?.and_then(|state| state.cursor.position);
         let Some(position) = position.filter(|position| position.seq >= self.end) else { return Ok(false) };
-        let pruned = prune::up_to(own, &self.path, position, self.end, Remains::Overwritten)?;
+        let pruned = prune::up_to(own, &self.path, position, self.end)?;
         Ok(pruned.is_some())
     }
 }

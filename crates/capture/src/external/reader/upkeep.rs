@@ -13,7 +13,7 @@ use super::observe::{History, View};
 use super::progress::Progress;
 use super::repair::Repair;
 use super::schedule::{MAX_POSTPONEMENT, PlanState};
-use crate::external::admin::prune::{self, Remains};
+use crate::external::admin::prune;
 use crate::external::emit::removal::FinishedRows;
 use crate::external::log;
 use crate::external::notice::Notice;
@@ -198,7 +198,7 @@ impl Upkeep {
         });
         let deletion = match in_one_transaction {
             Err(error) if may_lack_space(&error) => {
-                prune::log_in_parts(&mut writer, position, seq.min(position.seq), Remains::Kept)?;
+                prune::log_in_parts(&mut writer, position, seq.min(position.seq))?;
                 finished.delete_in_parts(&mut writer)?
             }
             in_one_transaction => in_one_transaction?,

@@ -94,6 +94,9 @@ keys! {
     /// By `seq`: where a stream had stored an event that it has lost. Without the record, the event is published
     /// without the header that lets consumers pass over it.
     pub(crate) LOST_LOCATIONS: Family<Cache> = "lost places ";
+    /// Present if aggregates were erased: what shows that the stream has not been restored since. Without the record,
+    /// the stream is searched for the messages of every erasure.
+    pub ERASURE_CHECK: Key<Cache> = "erasure_check";
     /// By aggregate type: the time until which the stream lacks its events.
     pub STREAM_GAP: Family<Integer> = "stream gap ";
     /// By event id: the commit time of a custom event that the application has dated otherwise.

@@ -11,6 +11,7 @@ use crate::sqlite::connection::{self, Synchronous, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::journal::{self, Journal};
 use crate::sqlite::locks::LockInspector;
+use crate::sqlite::secure_delete;
 use crate::sqlite::separate_wal::{self, Sidecars};
 use crate::sqlite::wal;
 use crate::sqlite::writes::pacer::Pacer;
@@ -138,16 +139,21 @@ impl GuestWriter {
     }
 
     /// Like [`Self::write`], for a job that deletes at most the given number of rows. Even a deletion needs space for its
-    /// journal, so `limit` is halved until the transaction fits on the disk.
+    /// journal, so `limit` is halved until the transaction fits on the disk. If one row does not fit, its pages are not
+    /// overwritten.
     pub fn delete_within<T>(
         &mut self,
         limit: &mut usize,
         job: impl Fn(&Transaction<'_>, usize) -> Result<T>,
     ) -> Result<T> {
         let mut has_checkpointed = false;
+        let mut overwrites = true;
         loop {
             let rows = *limit;
-            let error = match self.write(|tx| job(tx, rows)) {
+            let delete = |tx: &Transaction<'_>| {
+                if overwrites { job(tx, rows) } else { secure_delete::on_full_disk(tx, || job(tx, rows)) }
+            };
+            let error = match self.write(delete) {
                 Err(error) if may_lack_space(&error) => error,
                 // The application checkpoints only after a commit, for which this transaction may have left no space.
                 Ok(deleted) if self.has_lacked_space => return self.checkpoint().map(|_| deleted),
@@ -158,6 +164,8 @@ impl GuestWriter {
                 has_checkpointed = true;
             } else if rows > 1 {
                 *limit = rows / 2;
+            } else if overwrites {
+                overwrites = false;
             } else {
                 return Err(error);
             }

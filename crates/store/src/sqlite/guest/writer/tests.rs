@@ -35,3 +35,22 @@ fn wal_that_a_program_has_kept_from_its_checkpoint_is_set_aside_unless_it_has_ot
         assert_eq!(orphaned_wal::of_database(&path).is_empty(), has_other_commit);
     }
 }
+
+#[test]
+fn only_a_row_that_is_too_large_for_the_disk_is_deleted_without_overwriting() {
+    const FAST: i64 = 2;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("a.db");
+    Connection::open(&path).unwrap().execute_batch("CREATE TABLE t (a)").unwrap();
+    let mut writer = GuestWriter::new(&path, Request::explicit(false), Urgency::Command);
+    for (rows_that_fit, expected) in [(0, (1, FAST)), (2, (2, 1))] {
+        let delete = |tx: &Transaction<'_>, rows: usize| {
+            let mode: i64 = tx.pragma_query_value(None, "secure_delete", |row| row.get(0)).unwrap();
+            if rows > rows_that_fit && mode != FAST {
+                return Err(StoreError::with_code("delete", rusqlite::ffi::SQLITE_FULL, "the disk is full"));
+            }
+            Ok((rows, mode))
+        };
+        assert_eq!(writer.delete_within(&mut 8, delete).unwrap(), expected);
+    }
+}
