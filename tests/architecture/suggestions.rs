@@ -54,6 +54,7 @@ fn suggestions(tokens: TokenStream) -> Vec<(Suggestion, usize)> {
         let arguments = words.map(|word| match word {
             Expr::Lit(ExprLit { lit: Lit::Str(text), .. }) if text.value() != "ID" => text.value(),
             _ if *command == Command::Token => "read".into(),
+            _ if *command == Command::Erase => "users/1".into(),
             _ => "1".into(),
         });
         found.push((Suggestion::new(*command).args(arguments), token.span().start().line));

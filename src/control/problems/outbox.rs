@@ -39,8 +39,9 @@ pub(super) fn stream_unchecked(why: &str) -> Description {
 
 pub(super) fn erased_messages_returned(ReturnedMessages { aggregates, error }: &ReturnedMessages) -> Description {
     let cause = format!("the daemon cannot delete the messages of {}: {error}", abridged(aggregates));
-    let options = aggregates.iter().flat_map(|aggregate| ["--aggregate", aggregate]);
-    let erase = suggest!(Erase).args(options).args(["--reason", "TEXT"]);
+    let first = aggregates.first().map_or("TYPE/ID", String::as_str);
+    let others = aggregates.iter().skip(1).flat_map(|aggregate| ["--aggregate", aggregate]);
+    let erase = suggest!(Erase, "--reason", "TEXT", "--aggregate", first).args(others);
     let fix = format!(
         "allow the daemon's NATS user to delete messages, and the daemon retries; or run `{erase}` with a NATS user who \
          may, which also erases the later events of a reused id"

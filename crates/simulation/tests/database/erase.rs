@@ -12,6 +12,7 @@ use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_relay::webhook::{operations as webhook_operations, store};
 use outboxd_store::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
 use outboxd_store::outbox::{audit, subjects};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_store::sqlite::error::Result;
 use outboxd_store::sqlite::lock_file::LeaderLock;
 use rusqlite::{Connection, Transaction};
@@ -216,7 +217,8 @@ fn every_place_loses_the_data_of_the_aggregate_and_keeps_that_of_its_neighbor() 
 
 #[test]
 fn erased_payload_is_overwritten_and_leaves_the_wal() {
-    let db = TestDb::new();
+    let mut db = TestDb::new();
+    db.conn = connection::open(&db.path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
     db.insert("p1", 1);
     db.publish_all();
     db.run("PRAGMA wal_checkpoint");
