@@ -41,7 +41,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to a running server.
+    /// Connects to a running server. The URL may have a token, as in `nats://TOKEN@HOST:PORT`.
     pub fn connect(url: &str) -> Result<Self, LabError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -49,7 +49,10 @@ impl Client {
             .enable_all()
             .build()
             .map_err(cannot("start a runtime for a NATS client"))?;
-        let options = async_nats::ConnectOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
+        let mut options = async_nats::ConnectOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
+        if let Some((token, _)) = url.trim_start_matches("nats://").split_once('@') {
+            options = options.token(token.to_owned());
+        }
         let client = runtime.block_on(options.connect(url)).map_err(cannot("connect to nats-server"))?;
         // Building the context spawns a task, so it must run inside the runtime.
         let context = jetstream::ContextBuilder::new().timeout(REQUEST_TIMEOUT);

@@ -125,9 +125,10 @@ impl Context {
             (false, _) => {}
         }
         let sockets = socket::candidates(config.admin.socket.as_deref(), &config.database.path);
-        let private_port = DevDirectory::of(&config.database.path).running_port();
+        let directory = DevDirectory::of(&config.database.path);
+        let private_port = directory.running_port();
         if let Some(port) = private_port {
-            config.use_private_broker(port);
+            config.use_private_broker(config::PrivateBroker { port, token_file: Some(directory.token_file()) });
         }
         Ok(Self {
             config,

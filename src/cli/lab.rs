@@ -2,7 +2,6 @@
 //! are built without them.
 
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
@@ -14,6 +13,7 @@ use rustix::process::Signal;
 
 use crate::cli::args::{Backlog, BenchArgs, Benchmark, LinkProfile, ServerProfile};
 use crate::cli::{CliError, Exit, render};
+use outboxd_admin::dev::DevDirectory;
 
 pub(super) fn demo(fast: bool, keep: bool) -> Result<Exit, CliError> {
     Ok(Exit::from(demo::run(demo::DemoOptions { fast, keep })))
@@ -92,10 +92,10 @@ fn measure(measure: Benchmark) -> bench::Benchmark {
 
 /// The nats-server of `dev`. It does not outlive this process.
 ///
-/// It takes flags, because its directory can have any name. Its log tells when it is ready, so that nothing connects to
-/// another program that has the port.
+/// It takes flags, because its directory can have any name, and only its token from a file. Its log tells when it is
+/// ready, so that nothing connects to another program that has the port.
 pub(super) struct PrivateServer {
-    directory: PathBuf,
+    directory: DevDirectory,
     port: u16,
     process: Process,
     log: Receiver<String>,
@@ -111,18 +111,19 @@ impl PrivateServer {
     }
 
     /// Starts the server with its store in `directory`, on `port` if that is free.
-    pub(super) fn start(directory: &Path, port: Option<u16>) -> Result<Self, CliError> {
+    pub(super) fn start(directory: &DevDirectory, port: Option<u16>) -> Result<Self, CliError> {
         if let Some(Ok(server)) = port.map(|port| Self::start_on(directory, port)) {
             return Ok(server);
         }
         server::unused_port().and_then(|port| Self::start_on(directory, port)).map_err(unavailable)
     }
 
-    fn start_on(directory: &Path, port: u16) -> Result<Self, LabError> {
+    fn start_on(directory: &DevDirectory, port: u16) -> Result<Self, LabError> {
         let (output, input) = std::io::pipe().map_err(cannot("create a pipe"))?;
         let mut command = Command::new(server_binary::nats_server()?);
         command.args(["--jetstream", "--addr", "127.0.0.1", "--port", &port.to_string(), "--store_dir"]);
-        command.arg(directory.join("store")).stdin(Stdio::null()).stdout(Stdio::null()).stderr(input);
+        command.arg(directory.path().join("store")).arg("--config").arg(directory.server_config());
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(input);
         let process = Process::spawn(&mut command, "nats-server")?;
         // The command holds the other end of the pipe.
         drop(command);
@@ -134,7 +135,7 @@ impl PrivateServer {
         while let Ok(line) = log.recv_timeout(Self::TIMEOUT) {
             last = line;
             if last.contains("Listening for client connections") {
-                return Ok(Self { directory: directory.to_owned(), port, process, log });
+                return Ok(Self { directory: directory.clone(), port, process, log });
             }
         }
         Err(LabError::failed(format!("nats-server did not start: {last}")))

@@ -1,10 +1,10 @@
 //! Stubs of `demo`, `bench` and the nats-server of `dev` for builds without the `lab` feature.
 
-use std::path::Path;
 use std::process::ExitStatus;
 
 use crate::cli::args::BenchArgs;
 use crate::cli::{CliError, Exit};
+use outboxd_admin::dev::DevDirectory;
 use outboxd_store::suggest;
 
 pub(super) fn demo(_fast: bool, _keep: bool) -> Result<Exit, CliError> {
@@ -30,7 +30,7 @@ impl NoServer {
         Err(no_server())
     }
 
-    pub(super) fn start(_directory: &Path, _port: Option<u16>) -> Result<Self, CliError> {
+    pub(super) fn start(_directory: &DevDirectory, _port: Option<u16>) -> Result<Self, CliError> {
         Err(no_server())
     }
 

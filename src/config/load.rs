@@ -24,6 +24,14 @@ use outboxd_store::suggestion::{Target, Tenants};
 /// The maximum size of a configuration file.
 pub const MAX_FILE_BYTES: usize = 1 << 20;
 
+/// How to reach the nats-server of `outboxd dev`. The default stands in until the server has started: nothing can
+/// connect to port 0.
+#[derive(Clone, Debug, Default)]
+pub struct PrivateBroker {
+    pub port: u16,
+    pub token_file: Option<PathBuf>,
+}
+
 /// The inputs of [`load`].
 #[derive(Clone, Debug, Default)]
 pub struct LoadOptions {
@@ -49,8 +57,8 @@ pub struct LoadOptions {
     pub capture: Vec<String>,
     /// `--capture-query`: each as `TYPE=SELECT ...`. It replaces the `sql` of a `[[capture.query]]` with that type.
     pub capture_query: Vec<String>,
-    /// The port of the nats-server of `outboxd dev`, which replaces the configured server and its credentials.
-    pub private_broker: Option<u16>,
+    /// The nats-server of `outboxd dev`, which replaces the configured server and its credentials.
+    pub private_broker: Option<PrivateBroker>,
     /// All environment variables. Bytes that are not UTF-8 are replaced by U+FFFD.
     pub environment: Vec<(String, String)>,
     /// Paths to try if neither `--config` nor `OUTBOXD_CONFIG` is set. Only the first existing file is read.

@@ -33,7 +33,7 @@ pub(crate) use files::EndpointFiles;
 pub use generate::{default_file, schema};
 pub use keys::{Config, Handler, Http, Inbox, Nats, Stream, Webhook};
 pub(crate) use load::{EffectiveValue, is_same_file};
-pub use load::{LoadOptions, LoadedConfig, MAX_FILE_BYTES, load, load_lenient, parse};
+pub use load::{LoadOptions, LoadedConfig, MAX_FILE_BYTES, PrivateBroker, load, load_lenient, parse};
 pub use outboxd_store::sqlite::connection::Synchronous;
 pub(crate) use overrides::DEFAULT_WEBHOOK;
 pub use problem::{Location, MAX_PROBLEMS, Problem, Problems};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::config::coerce::{list, parse_env_value, string};
 use crate::config::keys::{self, Capture, Config, ENV_PREFIX, Handler, KEYS, Key, Nats, RESERVED_ENV_VARS, Stream};
-use crate::config::load::LoadOptions;
+use crate::config::load::{LoadOptions, PrivateBroker};
 use crate::config::parser::{ConfigParser, DATABASE_PATH, ValueSource};
 use crate::config::problem::{Problem, did_you_mean};
 use crate::config::tables::{CAPTURE_QUERY, CAPTURE_TABLE, WEBHOOK, shorthand};
@@ -33,9 +33,10 @@ fn describes_server(path: &str) -> bool {
 
 impl Config {
     /// Replaces the configured server with the single, local one of `outboxd dev`.
-    pub(crate) fn use_private_broker(&mut self, port: u16) {
+    pub(crate) fn use_private_broker(&mut self, PrivateBroker { port, token_file }: PrivateBroker) {
         let default = Self::default();
-        self.nats = Nats { enabled: self.nats.enabled, urls: vec![format!("nats://127.0.0.1:{port}")], ..default.nats };
+        let urls = vec![format!("nats://127.0.0.1:{port}")];
+        self.nats = Nats { enabled: self.nats.enabled, urls, token_file, ..default.nats };
         let Stream { domain, manage, replicas, .. } = default.stream;
         self.stream = Stream { domain, manage, replicas, ..self.stream.clone() };
         if self.stream.max_age.is_zero() {
@@ -70,8 +71,8 @@ impl ConfigParser {
         if self.config.tenant_pattern().is_some() && !self.keys.locations.contains_key(&("relay.subject", 0)) {
             self.config.relay.subject = tenants::DEFAULT_SUBJECT.into();
         }
-        if let Some(port) = options.private_broker {
-            self.config.use_private_broker(port);
+        if let Some(broker) = &options.private_broker {
+            self.config.use_private_broker(broker.clone());
             self.keys.locations.retain(|(path, _), _| !describes_server(path));
         }
         self.read_capture_flags(options);

@@ -121,6 +121,7 @@ const FILE_ACCESS: &[&str] = &[
 
 /// The reviewed uses of [`FILE_ACCESS`], with the files that each one accesses.
 const MAY_ACCESS_FILES: &[(&str, &str)] = &[
+    ("src/cli/dev/token.rs", "the token and the configuration of the private nats-server"),
     ("src/cli/doctor", "file metadata and credentials"),
     ("src/cli/service", "units, drop-ins, the configuration file and the executable"),
     ("src/cli/shell.rs", "the manual pages that it writes"),

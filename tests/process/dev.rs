@@ -33,7 +33,8 @@ impl Project {
         std::fs::create_dir(&project.home).expect("created");
         project.sql("CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT); CREATE TABLE notes (text TEXT)");
         let server = nats_server().expect("a nats-server");
-        let script = format!("#!/bin/sh\necho $$ > server.pid\nexec '{}' \"$@\"\n", server.display());
+        let script =
+            format!("#!/bin/sh\necho $$ > server.pid\necho \"$@\" > server.args\nexec '{}' \"$@\"\n", server.display());
         write_script(&project.dir.path().join("server"), &script).expect("written");
         project
     }
@@ -128,13 +129,20 @@ impl Running {
 
     /// Returns the host and port of the first URL with this scheme.
     fn address(&self, scheme: &str) -> String {
+        self.authority(scheme).rsplit('@').next().expect("an address").to_owned()
+    }
+
+    /// Like [`Self::address`], with the token.
+    fn authority(&self, scheme: &str) -> String {
         let output = self.output();
         let (_, rest) = output.split_once(&format!("  {scheme}://")).unwrap_or_else(|| panic!("{output}"));
         rest.split([' ', '/', '#']).next().expect("an address").to_owned()
     }
 
     fn stored_messages(&self) -> u64 {
-        Client::connect(&self.address("nats")).and_then(|client| client.count("EVENTS")).expect("a stream")
+        Client::connect(&format!("nats://{}", self.authority("nats")))
+            .and_then(|client| client.count("EVENTS"))
+            .expect("a stream")
     }
 
     /// Signals the whole process group, as a terminal does, and returns the output.
@@ -173,6 +181,39 @@ fn shows_events_continues_after_a_restart_and_can_be_undone() {
     assert_eq!(output.matches("published  ").count(), 1, "{output}");
     project.undo(&output);
     assert_eq!(project.schema(), schema);
+}
+
+#[test]
+fn server_admits_only_clients_with_its_token() {
+    let project = Project::new();
+    let dev = project.dev(&DEV);
+    project.sql("INSERT INTO orders VALUES (1, 'zebra')");
+    project.await_published(1);
+    let refusal = Client::connect(&dev.address("nats")).expect_err("no token");
+    assert!(refusal.to_string().contains("authorization violation"), "{refusal}");
+    assert_eq!(dev.stored_messages(), 1);
+
+    let output = dev.output();
+    let (_, advice) = output.split_once("for another daemon: ").expect("advice");
+    let variables = advice.lines().next().expect("a line");
+    let script = format!("{variables} exec \"$0\" run --database other.db");
+    let database = project.home.join("other.db");
+    outboxd_core::maintenance::init(&database, "other", false).expect("init");
+    let event =
+        "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('a', 1, 'a.b', '{}')";
+    application::open(&database).expect("opened").execute_batch(event).expect("inserted");
+    let mut shell = isolated_command("sh");
+    shell.args(["-c", &script]).arg(executable()).current_dir(&project.home).env("OUTBOXD_HTTP_LISTEN", "127.0.0.1:0");
+    let other = project.spawn(&mut shell);
+    await_outbox(&database, "published", 1..=1, s(30));
+    drop(other);
+
+    let authority = dev.authority("nats");
+    let (token, _) = authority.split_once('@').expect("a token");
+    let arguments = std::fs::read_to_string(project.home.join("server.args")).expect("the arguments");
+    assert!(arguments.contains("--jetstream") && !arguments.contains(token), "{arguments}");
+    dev.interrupt();
+    assert!(project.dev(&DEV).authority("nats").starts_with(token), "the token lasts");
 }
 
 #[test]

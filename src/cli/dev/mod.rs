@@ -6,6 +6,7 @@
 
 mod screen;
 mod setup;
+mod token;
 mod undo;
 
 use std::net::TcpListener;
@@ -17,7 +18,7 @@ use tokio::sync::oneshot;
 use crate::cli::context::{self, Context};
 use crate::cli::lab::PrivateServer;
 use crate::cli::{CliError, Exit, access, maintenance, render, run, verify};
-use crate::config::{self, LoadOptions, LoadedConfig, UNIX_PREFIX};
+use crate::config::{self, LoadOptions, LoadedConfig, PrivateBroker, UNIX_PREFIX};
 use crate::daemon::embedded::{self, EmbeddedDaemon};
 use crate::daemon::{self, RunOptions};
 use crate::signals::{Signal, Signals};
@@ -63,13 +64,12 @@ pub(super) struct DevArgs {
 
 /// Runs `dev` until it is interrupted or its output is closed.
 pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
-    // Nothing can connect to port 0, which stands in until the server has started.
     let mut load = LoadOptions {
         webhook: args.webhook,
         capture_from: args.capture_from,
         read_only: args.read_only,
         capture_query: args.capture_query,
-        private_broker: Some(0),
+        private_broker: Some(PrivateBroker::default()),
         ..load
     };
     config::check_discovered_file(&load).map_err(|problems| context::report_problems(&problems))?;
@@ -105,11 +105,14 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
     let signals = runtime.block_on(async { Signals::install() });
     let mut signals = signals.map_err(|e| CliError::internal(format!("cannot install signal handlers: {e}")))?;
     let lock = directory.lock()?.ok_or_else(|| setup::already_running(database))?;
-    let mut server = has_stream.then(|| PrivateServer::start(directory.path(), lock.previous_port)).transpose()?;
+    let cannot_write = |e| CliError::unavailable(format!("cannot write to {}: {e}", directory.path().display()));
+    let token = has_stream.then(|| token::install(&directory)).transpose().map_err(cannot_write)?;
+    let mut server = has_stream.then(|| PrivateServer::start(&directory, lock.previous_port)).transpose()?;
     let port = server.as_ref().map(PrivateServer::port);
-    lock.record_port(port)
-        .map_err(|e| CliError::unavailable(format!("cannot write to {}: {e}", directory.path().display())))?;
-    load.private_broker = port.or(load.private_broker);
+    lock.record_port(port).map_err(cannot_write)?;
+    if let Some(port) = port {
+        load.private_broker = Some(PrivateBroker { port, token_file: Some(directory.token_file()) });
+    }
     avoid_busy_http_port(&mut load, &context.config().http.listen);
     let loaded = config::load(&load).map_err(|problems| context::report_problems(&problems))?;
     init_logging(&loaded)?;
@@ -119,7 +122,7 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
     let feed = direct::read(database, Feed::start)?;
     let daemon = embedded::start(loaded, RunOptions { grace: GRACE, load, handlers: Handlers::default() })
         .map_err(|why| CliError::config(format!("{why}\n{}", undo.trim_end())))?;
-    let banner = banner(&context, &daemon, port) + &undo + "\nwaiting for events; press Ctrl-C to stop\n";
+    let banner = banner(&context, &daemon, port.zip(token)) + &undo + "\nwaiting for events; press Ctrl-C to stop\n";
     let screen = Screen::start(database, feed, banner, format!("stopped\n{undo}"));
 
     let supervised = runtime.block_on(supervise(&mut signals, &daemon, server.as_mut(), &screen));
@@ -150,14 +153,18 @@ fn init_logging(loaded: &LoadedConfig) -> Result<(), CliError> {
     run::init_logging(if loaded.origins.contains_key("log.level") { &log.level } else { "warn" }, log.format).map(drop)
 }
 
-/// Lists the destinations and the dashboard.
-fn banner(context: &Context, daemon: &EmbeddedDaemon, port: Option<u16>) -> String {
+/// Lists the destinations and the dashboard. `server` is the port and the token of the private server.
+fn banner(context: &Context, daemon: &EmbeddedDaemon, server: Option<(u16, String)>) -> String {
     let config = context.config();
     let mut lines = Vec::new();
-    if let Some(port) = port {
+    if let Some((port, token)) = server {
         let name = &config.stream.name;
         let subjects = config.stream.subjects.join(" ");
-        lines.push(format!("NATS       nats://127.0.0.1:{port} (stream {name}, subjects {subjects})"));
+        lines.push(format!("NATS       nats://{token}@127.0.0.1:{port} (stream {name}, subjects {subjects})"));
+        let token_file = undo::shell_path(&DevDirectory::of(context.database()).token_file());
+        lines.push(format!(
+            "           for another daemon: OUTBOXD_NATS_URLS=nats://127.0.0.1:{port} OUTBOXD_NATS_TOKEN_FILE={token_file}"
+        ));
     }
     if !config.http.listen.is_empty() {
         let link = dashboard_link(context).unwrap_or_else(|error| format!("not available: {}", error.message));

@@ -32,6 +32,16 @@ impl DevDirectory {
         &self.path
     }
 
+    /// Returns the file with the token that the server requires.
+    pub fn token_file(&self) -> PathBuf {
+        self.path.join("token")
+    }
+
+    /// Returns the server's configuration file.
+    pub fn server_config(&self) -> PathBuf {
+        self.path.join("nats-server.conf")
+    }
+
     /// Returns whether a nats-server has created its store here.
     pub fn has_store(&self) -> bool {
         self.path.join("store/jetstream").is_dir()
