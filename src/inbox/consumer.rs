@@ -30,6 +30,7 @@ use crate::telemetry::shared_status::ConsumerStatus;
 use commit_log::CommitLog;
 pub(crate) use http_delivery::DeliveryAttempt;
 use http_delivery::HttpDeliveries;
+use outboxd_event::quote;
 use outboxd_inbox::apply::{ApplyResult, InboundBatch, session};
 use outboxd_inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine, Pace};
 use outboxd_inbox::handlers::inboxes::Inbox;
@@ -336,7 +337,7 @@ impl ConsumerState {
         if became_full {
             let durable = &self.args.inbox.settings.durable;
             let events = self.waiting.events;
-            let reason = self.waiting_reason();
+            let reason = quote::hide(&self.waiting_reason()).into_owned();
             tracing::error!(durable, events, reason, "inbox: too many events are waiting; {BACKPRESSURE_NOTE}");
         }
         self.update_status();
@@ -374,7 +375,7 @@ impl ConsumerState {
             tracing::warn!(
                 durable,
                 events,
-                reason,
+                reason = &*quote::hide(&reason),
                 "inbox: events are waiting and block later events of their aggregates"
             );
         }
@@ -391,7 +392,7 @@ impl ConsumerState {
         {
             tracing::warn!(
                 durable,
-                error = text,
+                error = &*quote::hide(&text),
                 "inbox: cannot write to the database; retrying indefinitely without using up attempts"
             );
         }

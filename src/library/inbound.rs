@@ -7,6 +7,7 @@ use rusqlite::Transaction;
 use serde::Deserialize;
 
 use outboxd_event::inbound::identity::{EventBody, InboundEvent};
+use outboxd_event::quote;
 use outboxd_inbox::handlers::HandlerError;
 use outboxd_store::sqlite::error::{chain, panic_text};
 
@@ -78,7 +79,7 @@ where
         let mut causes = std::iter::successors(Some(error), |&error| error.source());
         match causes.find_map(|cause| cause.downcast_ref::<rusqlite::ffi::Error>()) {
             Some(code) => HandlerError::from(rusqlite::Error::SqliteFailure(*code, Some(chain(error)))),
-            None => HandlerError::failed(chain(error)),
+            None => HandlerError::Failed(quote::failure("the handler", chain(error))),
         }
     })
 }

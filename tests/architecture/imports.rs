@@ -19,6 +19,7 @@ const EVENT_LAYERS: Layers = &[
     ("time", &[]),
     ("headers", &["limits"]),
     ("envelope", &["headers", "limits", "time"]),
+    ("quote", &[]),
     ("rate_limiter", &[]),
     ("wire", &["derived_id", "envelope", "headers", "time"]),
     ("jetstream", &["envelope", "headers", "limits", "text", "time", "wire"]),

@@ -52,7 +52,7 @@ pub fn parse(json: &str) -> Result<Vec<(String, String)>, HeadersError> {
     if json.len() > limits::HEADERS_JSON {
         return Err(HeadersError::TooLong { bytes: json.len() });
     }
-    let OrderedObject(members) = serde_json::from_str(json).map_err(|e| HeadersError::NotAnObject(e.to_string()))?;
+    let OrderedObject(members) = serde_json::from_str(json).map_err(|error| not_an_object(&error))?;
     let mut headers: Vec<(String, String)> = Vec::with_capacity(members.len());
     for (name, value) in members {
         let Value::String(value) = value else { return Err(HeadersError::NotAString(name)) };
@@ -114,6 +114,11 @@ pub fn percent_decode(text: &str) -> Option<Cow<'_, str>> {
     percent_decode_str(text).decode_utf8().ok()
 }
 
+/// The parser's message for a value of another type would quote that value.
+fn not_an_object(error: &serde_json::Error) -> HeadersError {
+    HeadersError::NotAnObject(if error.is_data() { "it is not an object".into() } else { error.to_string() })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -130,6 +135,7 @@ mod tests {
 
     #[test]
     fn only_an_object_of_strings_is_accepted() {
+        assert!(!parse("\"Bearer 4242\"").unwrap_err().to_string().contains("4242"));
         for json in ["", "null", "[]", "\"a\"", "{", "{\"a\":\"1\"} x", "{\"a\":\"1\",}"] {
             assert!(matches!(parse(json), Err(HeadersError::NotAnObject(_))), "{json:?}");
         }

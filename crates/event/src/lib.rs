@@ -16,6 +16,7 @@ pub mod inbound;
 pub mod jetstream;
 pub mod limits;
 pub mod link;
+pub mod quote;
 pub mod rate_limiter;
 pub mod text;
 pub mod time;

@@ -24,7 +24,7 @@ use crate::store::messages::{self, Received};
 use crate::types::{Disposition, HandlerAction, InboxSettings};
 use outboxd_event::inbound::identity::{EventBody, InboundEvent};
 use outboxd_event::jetstream::inbound::InboundMessage;
-use outboxd_event::{Millis, limits};
+use outboxd_event::{Millis, limits, quote};
 use outboxd_store::schema::{self, ddl};
 use outboxd_store::sqlite::error::{Step, StoreError, chain};
 use outboxd_store::sqlite::statements::CachedStatements;
@@ -85,7 +85,12 @@ impl From<StoreError> for HandlerError {
         {
             return HandlerError::Blocked(reason);
         }
+        let message = error.sqlite_error().and_then(|fault| sqlite_message(&fault.cause));
+        let may_have_value = message.is_some_and(quote::may_have_value);
         match error {
+            StoreError::Sqlite(_) if may_have_value => {
+                HandlerError::Failed(quote::failure("the handler", chain(&error)))
+            }
             StoreError::Constraint(_) | StoreError::Sqlite(_) | StoreError::UnsupportedTable(_) => {
                 HandlerError::Failed(chain(&error))
             }
@@ -347,8 +352,8 @@ impl Handler for AssetsHandler {
             EventBody::Opaque(reason) => return Err(lacks(&format!("an envelope in the body ({reason})"))),
             EventBody::Json { data, .. } => data.as_deref().ok_or_else(|| lacks("data"))?,
         };
-        let data: AssetData<'_> =
-            serde_json::from_str(data).map_err(|e| lacks(&format!("name and material in data: {e}")))?;
+        let invalid = |error| lacks(&quote::failure("name and material in data, but parsing", error));
+        let data: AssetData<'_> = serde_json::from_str(data).map_err(invalid)?;
         let name = &*data.name;
         let material = &*data.material;
         let source = &*event.source;

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashSet};
 use super::{copy_notices, replay};
 use crate::telemetry::metrics::Metrics;
 use outboxd_event::inbound::identity::DeadLetterCause;
-use outboxd_event::{limits, text};
+use outboxd_event::{limits, quote, text};
 use outboxd_inbox::apply::traced::{LOG_TARGET, TracedMessage};
 use outboxd_inbox::apply::{ApplyResult, StaleEvent};
 use outboxd_inbox::consumer::version_tracker::VersionTracker;
@@ -78,6 +78,7 @@ impl CommitLog {
         }
         if let Some(cause) = dead.first() {
             let events = dead.len();
+            let cause = quote::hide(&cause.to_string()).into_owned();
             tracing::warn!(durable, events, %cause, "inbox: stored a dead letter; see `{list}`", list = suggest!(InboxList));
         }
         if let Some(StaleEvent { event_type, event_id }) = &result.first_stale {

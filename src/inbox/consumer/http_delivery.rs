@@ -14,7 +14,7 @@ use super::{ConsumerMsg, ConsumerState};
 use crate::database::pool::Store;
 use crate::inbox::delivery_client::DeliveryClient;
 use outboxd_event::inbound::identity::identify;
-use outboxd_event::{Millis, time};
+use outboxd_event::{Millis, quote, time};
 use outboxd_inbox::apply::retries::{self, CompletedDelivery, DeliveryOutcome};
 use outboxd_inbox::consumer::ConsumerInput;
 use outboxd_inbox::consumer::endpoint::{DeliveryResult, EndpointState};
@@ -209,7 +209,7 @@ impl ConsumerState {
             Some(reason) if !was_unavailable => {
                 tracing::warn!(
                     durable,
-                    reason,
+                    reason = &*quote::hide(reason),
                     "inbox: the application is unavailable; events wait without using up attempts"
                 );
                 self.http.outage_since = self.args.context.clock.now();

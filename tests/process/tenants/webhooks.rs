@@ -112,7 +112,7 @@ fn rate_holds_for_all_tenants_and_waiting_is_no_failure() {
 fn endpoint_that_is_down_is_probed_and_costs_no_attempts() {
     let mut scenario = Scenario::new();
     scenario.node.set_webhook(WEBHOOK, "concurrency", 2).set_webhook(WEBHOOK, "retry_schedule", Vec::<&str>::new());
-    scenario.receiver.always(Response::status(500));
+    scenario.receiver.always(Response::status(500).body("quoted payload"));
     scenario.start_with(30, 2);
     await_webhook(&scenario.node, WEBHOOK, "an outage", |webhook| webhook["state"] == "outage");
     let before = scenario.receiver.requests().len();
@@ -125,6 +125,8 @@ fn endpoint_that_is_down_is_probed_and_costs_no_attempts() {
     run(&scenario.node, "reload --wait");
     scenario.assert_received();
     await_webhook(&scenario.node, WEBHOOK, "recovery", |webhook| webhook["state"] == "active");
+    let log = scenario.node.log();
+    assert!(log.contains("unavailable for all tenants") && !log.contains("quoted payload"), "{log}");
 }
 
 #[test]

@@ -16,6 +16,7 @@ use serde::de::IgnoredAny;
 
 use crate::webhook::route::{Method, NOT_AN_ARRAY, PathSuffix};
 use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::quote;
 use outboxd_event::wire::body::JSON;
 use outboxd_store::sqlite::event_parameters::{parameter_problem, parameter_value};
 use outboxd_store::sqlite::math;
@@ -333,7 +334,7 @@ impl Compiled {
         let deadline = Instant::now() + TIME_LIMIT;
         self.conn.progress_handler(INSTRUCTIONS, Some(move || Instant::now() > deadline)).map_err(describe)?;
         let mut rows = statement.raw_query();
-        let row = rows.next().map_err(describe)?.ok_or("there is no result")?;
+        let row = rows.next().map_err(describe_failure)?.ok_or("there is no result")?;
         convert(row.get_ref(0).map_err(describe)?)
     }
 
@@ -382,6 +383,13 @@ fn describe(error: rusqlite::Error) -> String {
         (Some(ErrorCode::TooBig), _) => format!("a value exceeds the limit of {} MiB", VALUE_BYTES >> 20),
         (_, other) => other.to_string(),
     }
+}
+
+/// Describes an error of a running expression, whose message may contain a value of the event.
+fn describe_failure(error: rusqlite::Error) -> String {
+    let is_limit = matches!(error.sqlite_error_code(), Some(ErrorCode::OperationInterrupted | ErrorCode::TooBig));
+    let message = describe(error);
+    if !is_limit && quote::may_have_value(&message) { quote::failure("the expression", message) } else { message }
 }
 
 fn with_advice(message: String) -> String {

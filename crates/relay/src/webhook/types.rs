@@ -8,7 +8,7 @@ use smol_str::SmolStr;
 
 use crate::webhook::headers::RequestHeaders;
 use crate::webhook::route::Route;
-use outboxd_event::{AggregateKey, Seq};
+use outboxd_event::{AggregateKey, Seq, quote};
 
 /// An unsigned request for one event or for a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -144,7 +144,10 @@ impl PostResult {
             PostResult::Response { status, detail, .. } if !detail.is_empty() && !matches!(status, 200..=299) => {
                 format!("HTTP {status}: {detail}")
             }
-            _ => self.summary(),
+            PostResult::Response { status, .. } => format!("HTTP {status}"),
+            PostResult::NotSent(reason) | PostResult::NoResponse(reason) | PostResult::Invalid(reason) => {
+                reason.clone()
+            }
         }
     }
 
@@ -153,9 +156,7 @@ impl PostResult {
     pub fn summary(&self) -> String {
         match self {
             PostResult::Response { status, .. } => format!("HTTP {status}"),
-            PostResult::NotSent(reason) | PostResult::NoResponse(reason) | PostResult::Invalid(reason) => {
-                reason.clone()
-            }
+            _ => quote::hide(&self.describe()).into_owned(),
         }
     }
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use outboxd_capture::external::admin::read_only::{self, Unattended};
 use outboxd_capture::external::admin::report::ExternalCaptures;
 use outboxd_capture::external::{Findings, Notice};
+use outboxd_event::quote;
 use outboxd_store::suggest;
 
 /// Logs the notices of one step. Tables share a line, because repeated messages are suppressed.
@@ -58,6 +59,7 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
                  none is lost. Unless the file was replaced, please report this as a bug"
             ),
             Notice::Unreadable { table, why } => {
+                let why = &*quote::hide(&why);
                 tracing::warn!(table, why, "cannot compare a table; some of its changes may have no events")
             }
             Notice::NotBegun => {

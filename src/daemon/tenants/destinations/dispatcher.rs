@@ -179,6 +179,7 @@ impl Dispatcher {
         });
         match (was_outage, is_outage) {
             (Some(false), true) => {
+                let reason = sanitize_reason(&result.summary());
                 tracing::warn!(webhook, reason, "the webhook is unavailable for all tenants; the events are kept");
             }
             (Some(true), false) => tracing::info!(webhook, "the webhook is available again"),
