@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use outboxd_lab::application::{self, Application, EventGenerator, ExpectedEvents, NewEvent, query_string};
 use outboxd_lab::node::{CommandOutput, Node};
-use outboxd_lab::server::NatsServer;
+use outboxd_lab::server::{NatsServer, unused_port};
 use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
 
@@ -41,7 +41,9 @@ impl Fixture {
         let nats = NatsServer::start_with(&dir.path().join("nats"), "max_payload: 64KB").expect("a nats-server");
         let executable = Path::new(env!("CARGO_BIN_EXE_outboxd"));
         let mut node = Node::new(executable, dir.path(), "plant-a", &nats.url()).expect("a node");
-        node.set("http.listen", "127.0.0.1:0").set("log.format", "text");
+        // The port is fixed, so that an open page finds the daemon after a restart.
+        let listen = format!("127.0.0.1:{}", unused_port().expect("a port"));
+        node.set("http.listen", listen).set("http.tokens", "tokens").set("log.format", "text");
         node.write_config().expect("config.toml");
         node.init(&["--example"]).expect("db init");
         node.start().expect("up");
@@ -333,19 +335,49 @@ fn dead_letters_show_their_aggregate_or_else_their_subject() {
 }
 
 #[test]
-fn viewing_is_open_but_actions_require_a_key() {
+fn page_without_a_key_shows_nothing_and_names_the_command() {
     let fixture = Fixture::new();
+    let browser = &fixture.browser;
     fixture.commit_poison();
-    fixture.browser.open(&format!("{}#/failed", fixture.address));
-    fixture.browser.click("Select evt-large");
-    fixture.browser.click("Retry 1");
-    fixture.browser.await_text("A key is required");
-    fixture.await_status("evt-large", "failed");
-    // The pending action runs once the key is entered.
+    browser.open(&format!("{}#/failed", fixture.address));
+    browser.await_text("A key is required");
+    browser.await_text("run outboxd dashboard");
+    let shows_data = || {
+        let page = browser.run("return document.documentElement.outerHTML").to_string();
+        page.contains("evt-large") || page.contains("app.db")
+    };
+    assert!(!shows_data());
+    // The browser logs each 401.
+    browser.console_messages();
+    assert_accessible(browser, &fixture.address, &[("failed", "A key is required")]);
+
+    // A pasted URL opens the view that the address names.
     let address = fixture.node.cli(&["dashboard"]).and_then(CommandOutput::ok).expect("an address");
-    fixture.browser.run(&format!("document.querySelector('dialog input').value = '{}'", address.trim()));
-    fixture.browser.click("Unlock");
-    fixture.browser.await_text("1 requeued.");
+    browser.click("Enter a key");
+    browser.run(&format!("document.querySelector('dialog input').value = '{}'", address.trim()));
+    browser.click("Unlock");
+    browser.click("Select evt-large");
+    browser.click("Retry 1");
+    browser.await_text("1 requeued.");
+    browser.click("Lock");
+    browser.await_text("A key is required");
+    assert!(!shows_data());
+}
+
+#[test]
+fn page_says_that_a_restart_has_ended_its_key() {
+    let mut fixture = Fixture::new();
+    fixture.open_with_key();
+    fixture.browser.await_text("Ready: the outbox is empty");
+    fixture.node.stop(Duration::from_secs(30)).expect("stopped");
+    fixture.browser.await_text("The daemon has not responded since");
+    fixture.node.start().expect("up");
+    fixture.browser.await_text("This key is no longer valid");
+    fixture.browser.await_text("run outboxd dashboard");
+    let text = fixture.browser.run("return document.body.innerText").to_string();
+    assert!(!text.contains("the outbox is empty") && !text.contains("has not responded"), "{text}");
+    fixture.open_with_key();
+    fixture.browser.await_text("Ready: the outbox is empty");
 }
 
 #[test]
@@ -370,7 +402,7 @@ fn page_polls_only_while_visible_and_reports_a_stopped_daemon() {
              document.dispatchEvent(new Event('visibilitychange'))"
         ));
     };
-    fixture.browser.open(&fixture.address);
+    fixture.open_with_key();
     fixture.browser.await_text("0 retained");
     fixture.commit(&EventGenerator::new("asset", 5).take(20));
     fixture.browser.await_text("20 retained");

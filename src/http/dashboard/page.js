@@ -27,16 +27,25 @@ const MOST = 500;
 const part = ({ verb }) => (verb === "inbox_retry" ? 4 : 1000);
 
 const main = document.getElementById("main");
-const known = { status: null, span: range(), history: { hour: [], day: [] }, log: [], rows: first() };
+const nothing = () => ({ status: null, span: range(), history: { hour: [], day: [] }, log: [], rows: first() });
+let known = nothing();
 
 // ---- the key of `outboxd dashboard`, for as long as this tab is open
 
-const handed = new URLSearchParams(location.hash.slice(1)).get("key");
-if (handed) {
+const key = () => sessionStorage.getItem("key");
+
+/** Whether the page shows only how to get a key. It then asks the daemon nothing. */
+let isLocked = false;
+
+/** Takes the key out of the address, and returns whether there was one. */
+function takeKey() {
+  const handed = new URLSearchParams(location.hash.slice(1)).get("key");
+  if (!handed) return false;
   sessionStorage.setItem("key", handed);
   history.replaceState(null, "", "#/");
+  return true;
 }
-const key = () => sessionStorage.getItem("key");
+takeKey();
 
 class Refused extends Error {
   constructor(status, detail) {
@@ -47,31 +56,34 @@ class Refused extends Error {
 
 /** Adds the time that the daemon spent on the query to `cost.ms`. */
 async function request(path, order, cost = { ms: 0 }) {
-  const headers = key() ? { Authorization: `Bearer ${key()}` } : {};
+  const used = key();
+  const headers = used ? { Authorization: `Bearer ${used}` } : {};
   const options = order
     ? { method: "POST", body: JSON.stringify(order), headers: { ...headers, "Content-Type": "application/json" } }
     : { headers };
   const response = await fetch(scopedPath(path), { ...options, signal: AbortSignal.timeout(15000) });
   cost.ms += Number(response.headers.get("Server-Timing")?.match(/dur=([\d.]+)/)?.[1] ?? 0);
   const body = await response.json().catch(() => ({}));
+  // The response to an earlier key says nothing about the present one, and must not fill a locked page.
+  if (isLocked || used !== key()) throw new Refused(401, "the key has changed");
+  if (response.status === 401) lock(Boolean(used));
   if (!response.ok) throw new Refused(response.status, body.detail ?? `the daemon returned HTTP ${response.status}`);
   return body;
 }
 
-/** For what a person asked for: says why it did not work, and asks for a key where one is missing. */
+/** For what a person asked for: says why it did not work. */
 async function ask(path, order) {
   try {
     return await request(path, order);
   } catch (error) {
-    excuse(error, order);
+    excuse(error);
     return null;
   }
 }
 
-function excuse(error, order, done = 0) {
+function excuse(error, done = 0) {
   const why = error instanceof Refused ? error.message : "The daemon is not responding.";
-  if (error.status === 401) unlock(true, order);
-  else say(done > 0 ? `${number(done)} processed, the rest unchanged: ${why}` : why, true);
+  if (error.status !== 401 || done > 0) say(done > 0 ? `${number(done)} processed, the rest unchanged: ${why}` : why, true);
 }
 
 // ---- what is asked for by and by, and only while the page is seen
@@ -83,7 +95,7 @@ function every(pace, round) {
   let timer = 0;
   const turn = async () => {
     clearTimeout(timer);
-    if (document.hidden) return;
+    if (document.hidden || isLocked) return;
     let isOn = false;
     const cost = { ms: 0 };
     try {
@@ -105,6 +117,7 @@ document.addEventListener("visibilitychange", () => rounds.forEach((turn) => tur
 let silent = null;
 function lost(error) {
   const place = document.getElementById("lost");
+  if (isLocked) error = false;
   if (!error) silent = null;
   else silent ??= Date.now();
   place.hidden = !error;
@@ -117,11 +130,7 @@ function lost(error) {
   document.body.classList.toggle("stale", Boolean(error));
 }
 
-/** On another machine than the daemon's nothing is shown without a key: it is asked for once. */
-let isShut = false;
-function shut(error) {
-  if (error.status === 401 && !isShut) unlock(true);
-  isShut = error.status === 401;
+function gone(error) {
   if (error.status === 404) {
     // The tenant's file is gone.
     main.replaceChildren(lists.empty(error.message, h("a", { href: "/#/" }, "Show all tenants")));
@@ -132,10 +141,10 @@ function shut(error) {
 
 const readStatus = every(STATUS_EVERY, async () => {
   const isFirst = !known.status;
-  known.status = await request("/v1/status").catch(shut);
+  known.status = await request("/v1/status").catch(gone);
   known.span ??= initialRange(known.status);
   if (hasTenants() && route().view === "overview") {
-    // Without a key, the status still names the tenants with a problem.
+    // If this fails, the status still names the tenants with a problem.
     known.worst = (await request(`/v1/tenants?limit=${tenants.PREVIEW_ROWS}`).catch(() => null))?.tenants;
   }
   if (isFirst && hasTenants()) navigate();
@@ -151,7 +160,7 @@ const readHistory = every(HISTORY_EVERY, async () => {
     (sample) => sample.at > newer.at(-1)?.at - 3600000 || newer.length === 0,
   );
   if (known.span === "day") known.history.day = await request("/v1/history?span=day");
-  known.log = await request("/v1/log").catch((error) => (error.status === 401 ? [] : Promise.reject(error)));
+  known.log = await request("/v1/log").catch((error) => (error.status === 403 ? [] : Promise.reject(error)));
   if (route().view === "overview") draw();
 });
 
@@ -164,7 +173,7 @@ const readList = every(LIST_EVERY, async (cost) => {
   const last = known.list?.of === of ? known.list.data : null;
   const data = await views[view]
     .read((path) => request(path, undefined, cost), options, last)
-    .catch((error) => ([400, 401, 404, tenant && 503].includes(error.status) ? error : Promise.reject(error)));
+    .catch((error) => ([400, 403, 404, tenant && 503].includes(error.status) ? error : Promise.reject(error)));
   if (data === last) return null;
   // a later look is under way
   if (look !== looks) return false;
@@ -308,6 +317,7 @@ const tools = {
 
 let shown = "";
 function draw() {
+  if (isLocked) return;
   const { view, path, options } = route();
   const data = known.list?.view === view ? known.list.data : null;
   const wanted = data instanceof Error ? `${view}, refused` : view;
@@ -317,18 +327,9 @@ function draw() {
     main.className = view;
     shown = wanted;
   }
-  if (data instanceof Error) fill(main, [["refused", data.message, () => refused(data)]]);
+  if (data instanceof Error) fill(main, [["refused", data.message, () => lists.empty(data.message)]]);
   else if (data) views[view].show(main, { ...data, path, options, counts: known.counts, daemon: known.status }, tools);
   else if (view === "overview" && known.status) overview(main, known, tools);
-}
-
-function refused(error) {
-  return h(
-    "div",
-    { class: "empty" },
-    h("p", {}, error.status === 401 ? "This list needs a key." : error.message),
-    error.status === 401 && button("Enter a key", () => unlock(false), { class: "first" }),
-  );
 }
 
 /** Head and foot of the page. */
@@ -382,7 +383,6 @@ function frame() {
           time(status.started_at),
           " · ",
           [
-            ["/v1/status", "Status"],
             ["/metrics", "Metrics"],
             ["/v1/openapi.json", "OpenAPI"],
           ].map(([href, name], index) => [index > 0 && " · ", h("a", { href: scopedPath(href) }, name)]),
@@ -411,8 +411,7 @@ async function order(wanted) {
     if (left) said(wanted, results);
     lists.forget();
   } catch (error) {
-    // the rest is ordered again once there is a key
-    excuse(error, left ? { ...wanted, ids: left } : wanted, results.length);
+    excuse(error, results.length);
   }
   await Promise.all([readStatus(), again(), event()]);
 }
@@ -565,45 +564,65 @@ function pause(webhook) {
   question("pausing", asked, ({ minutes }) => order({ verb: "pause", webhook, minutes: Number(minutes.value) || null }));
 }
 
-/** Asks for a key; `refusedNow`: something was tried without a good one. */
-function unlock(refusedNow, wanted) {
-  if (document.querySelector("#unlocking")) return;
-  const how = "Viewing payloads, retry, replay, discard, pause and resume need operator access. On the daemon's host, run";
+/** Forgets the key and all data, and says how to get a new key. `hasEnded`: the daemon has refused the key. */
+function lock(hasEnded) {
+  sessionStorage.removeItem("key");
+  isLocked = true;
+  known = nothing();
+  shown = "";
+  lists.forget();
+  lost(false);
+  for (const box of document.querySelectorAll("dialog")) box.close();
+  for (const place of ["node", "views", "main", "footer"].map((id) => document.getElementById(id))) {
+    place.replaceChildren();
+    place.parts = undefined;
+  }
+  document.title = "outboxd";
+  document.getElementById("unlock").textContent = "Unlock";
+  main.className = "locked";
+  main.append(
+    h(
+      "div",
+      { class: "empty" },
+      h("h1", {}, hasEnded ? "This key is no longer valid" : "A key is required"),
+      hasEnded && h("p", {}, "A key ends when the daemon restarts, and after 12 hours."),
+      h("p", {}, "On the daemon's host, run ", h("code", {}, "outboxd dashboard"), " and open the URL that it prints."),
+      button("Enter a key", askForKey, { class: "first" }),
+    ),
+  );
+}
+
+/** Shows the page with the key that has just been stored. */
+function unlock() {
+  isLocked = false;
+  rounds.forEach((turn) => turn());
+  navigate();
+}
+
+function askForKey() {
   const field = { name: "key", type: "password", required: true, autofocus: true, autocomplete: "off" };
   const asked = {
-    title: refusedNow ? (key() ? "This key is no longer valid" : "A key is required") : "Unlock actions",
-    text: [
-      h("p", {}, how),
-      h("pre", {}, "outboxd dashboard"),
-      h(
-        "p",
-        {},
-        "and open the URL that it prints, or paste the URL here. A token from ",
-        h("code", {}, "outboxd token NAME operate"),
-        " also works.",
-      ),
-    ],
+    title: "Enter a key",
+    text: h(
+      "p",
+      {},
+      "Paste the URL that ",
+      h("code", {}, "outboxd dashboard"),
+      " prints. A token from ",
+      h("code", {}, "outboxd token NAME operate"),
+      " also works.",
+    ),
     fields: h("label", {}, "URL, key or token", h("input", field)),
     send: "Unlock",
   };
   question("unlocking", asked, (elements) => {
     const given = elements.key.value.trim();
     sessionStorage.setItem("key", new URLSearchParams(given.split("#")[1] ?? "").get("key") ?? given);
-    frame();
-    if (wanted) order(wanted);
-    else again();
+    unlock();
   });
 }
 
-document.getElementById("unlock").addEventListener("click", () => {
-  if (!key()) return unlock(false);
-  sessionStorage.removeItem("key");
-  frame();
-  // Previews must not stay on a locked page, even if the daemon does not respond.
-  for (const row of known.list?.data.found?.events ?? []) delete row.preview;
-  draw();
-  again();
-});
+document.getElementById("unlock").addEventListener("click", () => (key() ? lock(false) : askForKey()));
 
 document.getElementById("skip").addEventListener("click", (clicked) => {
   clicked.preventDefault();
@@ -626,7 +645,8 @@ async function event(cost) {
     if (!open || error.status !== 404) excuse(error);
     return null;
   });
-  if (location.hash !== address) return;
+  // A locked page keeps the address, so that the event opens with the key.
+  if (location.hash !== address || isLocked) return;
   if (!found) return open ? open.close() : close();
   const content = open?.querySelector(".whole-event") ?? h("div", { class: "whole-event" });
   outbox.whole(content, found, tools, webhook);
@@ -685,6 +705,7 @@ function navigate() {
   event();
 }
 
-window.addEventListener("hashchange", navigate);
+// Opening a new URL of `outboxd dashboard` in the same tab changes only the fragment.
+window.addEventListener("hashchange", () => (takeKey() ? unlock() : navigate()));
 rounds.forEach((turn) => turn());
 event();

@@ -64,7 +64,7 @@ export function show(root, { requests, options }, tools) {
       link("Failed", requestsAddress(webhook, { failed: "true" }), isFailed),
     );
   const isMasked = requests.some(({ path, response }) => path === "/***" || response === "***");
-  const note = isMasked && "Paths and the responses to successful requests need the key of `outboxd dashboard`.";
+  const note = isMasked && "Paths and responses need the key of `outboxd dashboard`.";
   fill(root, [
     ["title", [webhook, event], () => heading(`Requests to webhook ${webhook}`, lead)],
     ["choice", [webhook, event, isFailed], () => h("div", {}, choice())],

@@ -24,6 +24,7 @@ impl Fixture {
     }
 
     fn open_view(&self, view: &str) {
+        self.open_with_key();
         self.browser.open(&format!("{}#/{view}", self.address));
     }
 }
@@ -86,7 +87,7 @@ fn captures_page_shows_another_file_with_its_declarations() {
     rusqlite::Connection::open(&file).expect("opened").execute_batch(tables).expect("executed");
     fixture.node.stop(Duration::from_secs(30)).expect("stopped");
     fixture.node.set("capture.database", "shop.db").set("capture.tables", vec!["*"]).start().expect("up");
-    fixture.address = format!("http://{}/", fixture.node.http_address().expect("an HTTP address"));
+    fixture.node.http_address().expect("an HTTP address");
     fixture.open_view("captures");
     let browser = &fixture.browser;
     browser.await_text("shop.db whose changes become events");
@@ -107,7 +108,7 @@ fn captures_page_shows_a_query_as_text() {
     let sql = format!("SELECT id, '{MARKUP}' AS greeting FROM users");
     fixture.node.stop(Duration::from_secs(30)).expect("stopped");
     fixture.node.set("capture.database", "shop.db").set_query("member", &sql).start().expect("up");
-    fixture.address = format!("http://{}/", fixture.node.http_address().expect("an HTTP address"));
+    fixture.node.http_address().expect("an HTTP address");
     fixture.open_view("captures");
     let browser = &fixture.browser;
     await_texts(browser, "pre.query", &[&sql]);
@@ -117,7 +118,7 @@ fn captures_page_shows_a_query_as_text() {
 }
 
 #[test]
-fn counts_filter_the_list_and_previews_need_a_key() {
+fn counts_filter_the_list_and_previews_need_the_role_operate() {
     let fixture = Fixture::new();
     let browser = &fixture.browser;
     fixture.execute("CREATE TABLE users (id INTEGER PRIMARY KEY, name TEXT)");
@@ -126,7 +127,6 @@ fn counts_filter_the_list_and_previews_need_a_key() {
         "INSERT INTO users VALUES (1, 'Bo'), (2, 'Cy'); UPDATE users SET name = '{MARKUP}' WHERE id = 1"
     ));
     fixture.commit_poison();
-    fixture.open_with_key();
     fixture.open_view("events");
     await_texts(browser, ".facets .choice a", &["All", "Pending 1", "Retrying 0", "Published 3", "Failed 1"]);
     follow(browser, "status published");
@@ -137,6 +137,11 @@ fn counts_filter_the_list_and_previews_need_a_key() {
     assert_eq!(browser.run("return document.getElementById('injected')"), Value::Null);
 
     browser.click("Lock");
+    let reader = run_args(&fixture.node, &["token", "grafana", "read"]);
+    browser.click("Enter a key");
+    browser.run(&format!("document.querySelector('dialog input').value = '{}'", reader.trim()));
+    browser.click("Unlock");
+    browser.await_text("users/1");
     await_texts(browser, "td.preview", &[]);
     browser.run("document.querySelector('td.name a').click()");
     browser.await_text("events.users.1.updated");
@@ -173,6 +178,7 @@ fn each_webhook_has_its_own_counts_and_no_subject() {
     await_webhook(&node, "billing", "a failed event", |webhook| webhook["held_aggregates"] == 1);
     let browser = Browser::start(site.path());
     let address = node.http_address().expect("an HTTP address");
+    browser.open(run_args(&node, &["dashboard"]).trim());
     browser.open(&format!("http://{address}/#/events?webhook=billing"));
     await_texts(&browser, ".facets .choice a", &["All", "Pending 1", "Retrying 0", "Published 0", "Failed 1"]);
     follow(&browser, "status failed");
