@@ -87,7 +87,7 @@ pub(super) enum Command {
         #[command(flatten)]
         json: JsonFlag,
     },
-    /// Print the dashboard URL, with a key that allows retrying, discarding and pausing
+    /// Print the dashboard URL, with the key that the dashboard needs
     Dashboard {
         #[command(flatten)]
         json: JsonFlag,

@@ -61,7 +61,7 @@ databases and the user outboxd stay.
   outboxd dev --database shop.db --capture orders --capture customers
   outboxd dev --database shop.db --capture orders --webhook http://localhost:3000/events
 
-Without --webhook, it starts a nats-server on loopback, which keeps its store in FILE.outboxd.dev.
+Without --webhook, it starts a nats-server on loopback. Its files are in FILE.outboxd.dev.
 The server is found or downloaded as for `outboxd demo`, and replaces any in the configuration.
 Ctrl-C stops the daemon and the server. The tables and captures stay; dev prints how to remove them.
 Exits with 78 if the database has published to another stream, and with 69 if a daemon is running.
@@ -127,8 +127,8 @@ configuration, and the command names the key and exits with 78.
   outboxd dashboard                              Print the URL to open in a browser
   ssh -L 8787:127.0.0.1:8787 plant-a outboxd dashboard     Open a remote dashboard locally
 
-Viewing the dashboard needs no key. A key is valid for 12 hours or until the daemon exits. Actions
-taken with it are recorded in the audit log under the user who requested it.
+The dashboard shows nothing without a key, which is valid for 12 hours or until the daemon exits.
+Actions taken with it are recorded in the audit log under the user who requested it.
 
 ## token
   outboxd token shop produce                     For a client that sends events

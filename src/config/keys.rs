@@ -821,8 +821,8 @@ keys! {
             "File that contains a single bearer token with full access. Use `tokens` to give each client a name and \
              a role.";
         tokens: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
-            "File of named tokens, written by `outboxd token NAME ROLE`. Writes require a token. If `listen` is not a \
-             loopback address, every request except the health checks requires a token.";
+            "File of named tokens, written by `outboxd token NAME ROLE`. Every request for data requires a token or \
+             a key from `outboxd dashboard`. Only `/metrics` on a loopback address does not.";
         produce_without_token: bool, Bool, "false", Hot,
             "Accept events and asset changes without a token if `listen` is a loopback address. Any local process \
              can then insert events.";

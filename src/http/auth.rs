@@ -20,7 +20,7 @@ use crate::http::connection::{ConnectionHandle, RequestGuard};
 use crate::http::operate::AuditActor;
 use crate::http::problem::{Problem, bad_request};
 use crate::http::routes::{Access, Caller, ListenerPolicy};
-use crate::http::token;
+use crate::http::{quotations, token};
 use crate::telemetry::metrics::RejectReason;
 use outboxd_store::suggest;
 
@@ -65,7 +65,11 @@ pub(super) async fn authorize(
         Ok((caller, actor, guard)) => {
             request.extensions_mut().insert(caller);
             request.extensions_mut().insert(actor);
-            guard.attach_to(next.run(request).await)
+            let mut response = next.run(request).await;
+            if matches!(access, Access::Monitor | Access::Read) && !caller.may_operate() {
+                response = quotations::hide(response).await;
+            }
+            guard.attach_to(response)
         }
         Err((reason, problem)) => {
             app.services.metrics.http_rejected(reason);
@@ -84,7 +88,7 @@ fn check(
     let headers = request.headers();
     let handle = request.extensions().get::<Arc<ConnectionHandle>>();
     let peer_uid = handle.and_then(|handle| handle.peer_uid());
-    if access != Access::Monitor {
+    if !matches!(access, Access::Metrics | Access::Monitor) {
         check_same_origin(headers, &app.hosts).map_err(|problem| (RejectReason::cross_site, problem))?;
     }
     let (caller, actor) =
@@ -110,8 +114,7 @@ fn identify_actor(
     let (caller, name) = app.tokens.caller(headers, peer_uid)?;
     let is_local = app.is_local;
     let produce_without_token = app.produce_without_token;
-    if access.allows(caller, ListenerPolicy { is_local, has_tokens: app.tokens.is_configured(), produce_without_token })
-    {
+    if access.allows(caller, ListenerPolicy { is_local, produce_without_token }) {
         return Ok((caller, AuditActor(format!("{name}, http"))));
     }
     let role = access.required_role().name();

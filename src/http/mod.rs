@@ -9,6 +9,7 @@
 //! - `/livez` checks only the heartbeats, never NATS or the database.
 //! - Unknown `Host` headers are rejected to prevent DNS rebinding.
 //! - Every route passes through `auth::authorize` with the access level from the route table.
+//! - Only a caller who may operate gets a payload, or a text that may quote one.
 //! - The number of connections, their idle time and the size of bodies are limited.
 //! - A write is acknowledged only after its commit is on disk.
 //! - Errors are `application/problem+json` (RFC 9457).
@@ -28,6 +29,7 @@ mod openapi;
 mod operate;
 mod problem;
 mod queries;
+mod quotations;
 mod response;
 mod routes;
 mod tenants;

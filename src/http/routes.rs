@@ -31,8 +31,12 @@ struct Endpoint {
 pub(super) enum Access {
     /// Health checks, and static files that contain no data.
     Open,
-    /// Metrics, status, and reads of the example domain.
+    /// The metrics, which name no event and no aggregate.
+    Metrics,
+    /// The status and its history.
     Monitor,
+    /// Reads of the example domain, which a producer needs before a change.
+    Asset,
     /// Lists that identify events and users.
     Read,
     /// Writing events.
@@ -66,7 +70,6 @@ pub(super) enum Caller {
 pub(super) struct ListenerPolicy {
     /// Whether the listener is bound to a loopback address.
     pub(super) is_local: bool,
-    pub(super) has_tokens: bool,
     /// `http.produce_without_token`.
     pub(super) produce_without_token: bool,
 }
@@ -83,11 +86,11 @@ impl Access {
     pub(super) fn allows(self, caller: Caller, policy: ListenerPolicy) -> bool {
         match (self, caller) {
             (Access::Open, _) | (_, Caller::Trusted) => true,
-            (Access::Monitor, Caller::Anonymous) => policy.is_local,
-            (Access::Monitor, Caller::Token(_)) => true,
-            (Access::Read, Caller::Anonymous) => policy.is_local && !policy.has_tokens,
+            (Access::Metrics, _) if policy.is_local => true,
+            (Access::Asset | Access::Produce, _) if policy.is_local && policy.produce_without_token => true,
+            (_, Caller::Anonymous) => false,
+            (Access::Metrics | Access::Monitor | Access::Asset, Caller::Token(_)) => true,
             (Access::Read, Caller::Token(role)) => role != Role::Produce,
-            (Access::Produce, _) if policy.is_local && policy.produce_without_token => true,
             (Access::Produce, caller) => caller == Caller::Token(Role::Produce),
             (Access::Operate, caller) => caller.may_operate(),
         }
@@ -96,8 +99,8 @@ impl Access {
     /// Returns the least privileged role that is always allowed.
     pub(super) fn required_role(self) -> Role {
         match self {
-            Access::Open | Access::Monitor | Access::Read => Role::Read,
-            Access::Produce => Role::Produce,
+            Access::Open | Access::Metrics | Access::Monitor | Access::Read => Role::Read,
+            Access::Asset | Access::Produce => Role::Produce,
             Access::Operate => Role::Operate,
         }
     }
@@ -121,17 +124,17 @@ impl Role {
 }
 
 fn endpoints() -> Vec<Endpoint> {
-    use Access::{Monitor, Open, Operate, Produce, Read};
+    use Access::{Asset, Metrics, Monitor, Open, Operate, Produce, Read};
     vec![
         get(Open, "/", dashboard::index),
         get(Open, "/page/{file}", dashboard::file),
         get(Open, "/livez", health::livez),
         get(Open, "/readyz", health::readyz),
-        get(Monitor, "/metrics", health::scrape),
+        get(Metrics, "/metrics", health::scrape),
         get(Monitor, "/v1/status", health::status),
         get(Monitor, "/v1/history", queries::history),
         get(Open, "/v1/openapi.json", openapi::get),
-        get(Monitor, "/v1/assets/{id}", PerDatabase(assets::get)),
+        get(Asset, "/v1/assets/{id}", PerDatabase(assets::get)),
         put(Produce, "/v1/assets/{id}", PerDatabase(assets::put)),
         get(Read, "/v1/events", PerDatabase(queries::events)),
         post(Produce, "/v1/events", PerDatabase(events::post)),
@@ -200,8 +203,10 @@ mod tests {
                 let security = operation.get("security").map(Value::to_string);
                 let access = match security.as_deref() {
                     None => Access::Open,
-                    Some(r#"[{},{"token":[]}]"#) => Access::Monitor,
-                    Some(r#"[{},{"token":["read"]}]"#) => Access::Read,
+                    Some(r#"[{},{"token":[]}]"#) if path == "/metrics" => Access::Metrics,
+                    Some(r#"[{},{"token":[]}]"#) => Access::Asset,
+                    Some(r#"[{"token":[]}]"#) => Access::Monitor,
+                    Some(r#"[{"token":["read"]}]"#) => Access::Read,
                     Some(r#"[{},{"token":["produce"]}]"#) => Access::Produce,
                     Some(r#"[{"token":["operate"]}]"#) => Access::Operate,
                     Some(other) => panic!("{path}: {other}"),
@@ -219,26 +224,24 @@ mod tests {
     fn each_role_has_its_intended_access() {
         let callers =
             [Caller::Anonymous, Caller::Token(Role::Produce), Caller::Token(Role::Read), Caller::Token(Role::Operate)];
-        let allowed = |access: Access, is_local, has_tokens| {
-            let policy = ListenerPolicy { is_local, has_tokens, produce_without_token: false };
+        let allowed = |access: Access, is_local, produce_without_token| {
+            let policy = ListenerPolicy { is_local, produce_without_token };
             assert!(access.allows(Caller::Trusted, policy));
-            for caller in callers {
-                let expected = access.allows(caller, policy) || (access == Access::Produce && is_local);
-                let actual = access.allows(caller, ListenerPolicy { produce_without_token: true, ..policy });
-                assert_eq!(actual, expected, "produce_without_token affects only producing on loopback: {access:?}");
-            }
             callers.map(|caller| u8::from(access.allows(caller, policy)))
         };
         // The columns are: anonymous, produce, read, operate.
-        for (access, local, local_with_tokens, remote) in [
+        for (access, local, local_without_token, remote) in [
             (Access::Open, [1, 1, 1, 1], [1, 1, 1, 1], [1, 1, 1, 1]),
-            (Access::Monitor, [1, 1, 1, 1], [1, 1, 1, 1], [0, 1, 1, 1]),
-            (Access::Read, [1, 0, 1, 1], [0, 0, 1, 1], [0, 0, 1, 1]),
-            (Access::Produce, [0, 1, 0, 0], [0, 1, 0, 0], [0, 1, 0, 0]),
+            (Access::Metrics, [1, 1, 1, 1], [1, 1, 1, 1], [0, 1, 1, 1]),
+            (Access::Monitor, [0, 1, 1, 1], [0, 1, 1, 1], [0, 1, 1, 1]),
+            (Access::Asset, [0, 1, 1, 1], [1, 1, 1, 1], [0, 1, 1, 1]),
+            (Access::Read, [0, 0, 1, 1], [0, 0, 1, 1], [0, 0, 1, 1]),
+            (Access::Produce, [0, 1, 0, 0], [1, 1, 1, 1], [0, 1, 0, 0]),
             (Access::Operate, [0, 0, 0, 1], [0, 0, 0, 1], [0, 0, 0, 1]),
         ] {
-            let actual = (allowed(access, true, false), allowed(access, true, true), allowed(access, false, true));
-            assert_eq!(actual, (local, local_with_tokens, remote), "{access:?}");
+            assert_eq!(allowed(access, true, false), local, "{access:?}");
+            assert_eq!(allowed(access, true, true), local_without_token, "{access:?}");
+            assert_eq!([allowed(access, false, false), allowed(access, false, true)], [remote; 2], "{access:?}");
         }
         assert_eq!(Role::NAMES.map(|name| Role::from_name(name).unwrap().name()), Role::NAMES);
     }

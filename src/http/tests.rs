@@ -4,6 +4,7 @@ mod access;
 mod browse;
 mod input;
 mod operate;
+mod quotations;
 mod write;
 
 use std::sync::{Arc, Mutex};
@@ -146,6 +147,10 @@ impl TestServer {
         self.send_raw(&format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")).await
     }
 
+    async fn get_with_key(&self, path: &str) -> (u16, String) {
+        self.send_raw(&format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n{}Connection: close\r\n\r\n", self.key)).await
+    }
+
     async fn send_raw(&self, request: &str) -> (u16, String) {
         let address = self.address().await;
         let mut stream = match address.strip_prefix(UNIX_PREFIX) {
@@ -221,7 +226,7 @@ async fn metrics_status_and_dashboard_are_served() {
     let (_, metrics) = server.get("/metrics").await;
     assert!(metrics.contains("outboxd_events{state=\"pending\"} 4"), "{metrics}");
     assert!(metrics.contains("application/openmetrics-text"), "{metrics}");
-    let (_, status) = server.get("/v1/status").await;
+    let (_, status) = server.get_with_key("/v1/status").await;
     let body: Value = serde_json::from_str(status.split("\r\n\r\n").nth(1).unwrap()).unwrap();
     assert_eq!((&body["outbox"]["pending"], &body["state"]), (&json!(4), &json!("running")));
     let (status, page) = server.get("/").await;
@@ -238,7 +243,7 @@ async fn metrics_are_served_while_the_database_is_unavailable() {
     let (status, body) = server.get("/metrics").await;
     assert_eq!(status, 200);
     assert!(body.contains("outboxd_oldest_pending_age_seconds NaN"), "{body}");
-    assert_eq!(server.get("/v1/status").await.0, 503);
+    assert_eq!(server.get_with_key("/v1/status").await.0, 503);
 }
 
 #[tokio::test]

@@ -99,10 +99,6 @@ impl Tokens {
         }
     }
 
-    pub(super) fn is_configured(&self) -> bool {
-        self.token_file.is_some() || self.named.is_some()
-    }
-
     pub(super) fn has_named_file(&self) -> bool {
         self.named.is_some()
     }

@@ -10,6 +10,7 @@ use crate::http::queries::{path_param, query_params, row_limit};
 use crate::http::response::{Json, JsonResult};
 use crate::http::routes::Caller;
 use crate::telemetry::request_log::{LoggedRequest, RequestFilter};
+use outboxd_event::quote::MASK;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -37,13 +38,12 @@ pub(super) async fn requests(
     Ok(Json::new(requests))
 }
 
-/// Masks the path, which may be computed from the payload, and the body of a 2xx, which often repeats it.
+/// Masks the path, which may be computed from the payload, and the body of the response, which may repeat it.
 fn hide_payload(request: &mut LoggedRequest) {
-    let is_success = matches!(request.status, Some(200..=299));
     if !request.path.is_empty() {
-        request.path = "/***".into();
+        request.path = format!("/{MASK}");
     }
-    if is_success && !request.response.is_empty() {
-        request.response = "***".into();
+    if request.status.is_some() && !request.response.is_empty() {
+        request.response = MASK.into();
     }
 }

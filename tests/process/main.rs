@@ -47,6 +47,7 @@ mod operator;
 mod outage;
 mod poison;
 mod polling;
+mod quotations;
 mod rate_limit;
 mod readme;
 mod rejections;

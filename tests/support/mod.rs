@@ -201,6 +201,12 @@ pub fn http_get(address: &str, path: &str) -> (u16, String) {
     (response.status, response.body)
 }
 
+/// Like [`http_get`], with a key from `outboxd dashboard`.
+pub fn http_get_with_key(node: &Node, path: &str) -> (u16, String) {
+    let response = node.http_with_key().and_then(|mut http| http.send("GET", path, &[], b"")).expect("send request");
+    (response.status, response.body)
+}
+
 /// Asserts that the stream contains every committed event once, unaltered and in order.
 pub fn assert_delivered(world: &World) -> DeliveryReport {
     let report = world.check_delivery();

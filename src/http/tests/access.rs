@@ -18,10 +18,15 @@ fn config_with_tokens(listen: &str, tokens: &std::path::Path) -> Http {
 }
 
 #[tokio::test]
-async fn anonymous_local_caller_can_read_but_not_write() {
+async fn anonymous_local_caller_gets_no_data_and_cannot_write() {
+    const OPEN: [&str; 6] = ["/", "/page/{file}", "/livez", "/readyz", "/metrics", "/v1/openapi.json"];
     let server = start_server("127.0.0.1:0").await;
-    for path in ["/", "/livez", "/metrics", "/v1/status", "/v1/history", "/v1/events", "/v1/audit"] {
-        assert_eq!(server.send(Method::GET, path, "", "").await.status, 200, "{path}");
+    server.set_running();
+    let paths = openapi::DOCUMENT["paths"].as_object().unwrap();
+    for (path, _) in paths.iter().filter(|(_, item)| item.get("get").is_some()) {
+        let concrete = path.replace("{file}", "page.js").replace(['{', '}'], "");
+        let expected = if OPEN.contains(&path.as_str()) { 200 } else { 401 };
+        assert_eq!(server.send(Method::GET, &concrete, "", "").await.status, expected, "{path}");
     }
     let rejected = server.send(Method::POST, "/v1/events", JSON, &event("e1", 1)).await.problem(401);
     let detail = rejected["detail"].as_str().unwrap();
@@ -46,11 +51,11 @@ async fn produce_without_token_admits_local_producers_and_nothing_else() {
     let create = format!("{JSON}If-None-Match: *\r\n");
     let asset = "{\"name\":\"n\",\"material\":\"m\"}";
     assert_eq!(server.send(Method::PUT, "/v1/assets/a", &create, asset).await.status, 201);
-    for path in ["/v1/assets/a", "/v1/events/e1"] {
-        assert_eq!(server.send(Method::GET, path, "", "").await.status, 200, "{path}");
-    }
+    assert_eq!(server.send(Method::GET, "/v1/assets/a", "", "").await.status, 200);
 
-    server.send(Method::GET, "/v1/events/e1/payload", "", "").await.problem(401);
+    for path in ["/v1/status", "/v1/events/e1", "/v1/events/e1/payload"] {
+        server.send(Method::GET, path, "", "").await.problem(401);
+    }
     server.send(Method::POST, "/v1/operate", JSON, "{\"verb\":\"resume\"}").await.problem(401);
     for page in ["Origin: http://other.example\r\n", "Sec-Fetch-Site: cross-site\r\n"] {
         post(&format!("{JSON}{page}"), "e3", 3).await.problem(403);
@@ -173,7 +178,7 @@ async fn configured_host_is_accepted_as_host_and_origin() {
     }
     let (status, rejected) = request("other:8787", "/livez HTTP/1.1\r\n").await;
     assert!(status == 421 && rejected.contains("add `hosts = [\\\"other\\\"]` under [http]"), "{rejected}");
-    let page = |origin: &str| format!("/v1/events HTTP/1.1\r\nOrigin: https://{origin}\r\n");
+    let page = |origin: &str| format!("/v1/events HTTP/1.1\r\nOrigin: https://{origin}\r\n{}", server.key);
     assert_eq!(request("127.0.0.1:8787", &page("events.example")).await.0, 200);
     assert_eq!(request("127.0.0.1:8787", &page("evil.example")).await.0, 403);
 }

@@ -63,8 +63,8 @@ async fn each_count_follows_the_other_filters() {
     assert_eq!(narrowed["types"], json!([{"type": "order.placed", "count": 1}]));
     assert_eq!(states(&server.read("/v1/event-counts?aggregate=order/no.4").await), json!([0, 0, 1]));
     assert_eq!(states(&server.read("/v1/event-counts?to=2001-01-01").await), json!([0, 0, 0]));
-    server.send(Method::GET, "/v1/event-counts?webhook=none", "", "").await.problem(404);
-    server.send(Method::GET, "/v1/event-counts?limit=5", "", "").await.problem(400);
+    server.send(Method::GET, "/v1/event-counts?webhook=none", &server.key, "").await.problem(404);
+    server.send(Method::GET, "/v1/event-counts?limit=5", &server.key, "").await.problem(400);
 }
 
 #[tokio::test]
@@ -91,18 +91,15 @@ async fn only_operators_get_previews_and_only_on_request() {
     let file = dir.path().join("tokens");
     let config = Http { listen: "127.0.0.1:0".into(), tokens: Some(file.clone()), ..Http::default() };
     let server = start_server_with(config).await;
-    let open = start_server("127.0.0.1:0").await;
     server.insert_events(1, "'order.placed'");
-    open.insert_events(1, "'order.placed'");
     let token = |name, role| format!("Authorization: Bearer {}\r\n", issue(&file, name, role).unwrap());
     let reader = token("grafana", Role::Read);
     let operator = token("ann", Role::Operate);
-    for (server, headers, query, is_shown) in [
-        (&server, operator.as_str(), "?preview=true", true),
-        (&server, &server.key, "?preview=true", true),
-        (&server, &operator, "", false),
-        (&server, &reader, "?preview=true", false),
-        (&open, "", "?preview=true", false),
+    for (headers, query, is_shown) in [
+        (operator.as_str(), "?preview=true", true),
+        (&server.key, "?preview=true", true),
+        (&operator, "", false),
+        (&reader, "?preview=true", false),
     ] {
         let response = server.send(Method::GET, &format!("/v1/events{query}"), headers, "").await;
         assert_eq!((response.status, response.body.contains("card")), (200, is_shown), "{headers} {response:?}");

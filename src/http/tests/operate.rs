@@ -38,7 +38,7 @@ async fn operator_commands_require_a_key_even_without_tokens() {
         assert!(problem["detail"].as_str().unwrap().contains("outboxd dashboard"), "{problem}");
         server.send(Method::GET, "/v1/events/evt-1/payload", &headers, "").await.problem(401);
     }
-    let listed = server.send(Method::GET, "/v1/events?status=failed", "", "").await;
+    let listed = server.send(Method::GET, "/v1/events?status=failed", &server.key, "").await;
     assert!(listed.status == 200 && !listed.body.contains("secret"), "{listed:?}");
     assert_eq!(listed.json()["events"][0]["last_error"], "too large");
 
@@ -47,9 +47,9 @@ async fn operator_commands_require_a_key_even_without_tokens() {
     assert_eq!(payload.json()["payload"], "{\"secret\":1}");
     let response = operate(&server, &key, RETRY).await;
     assert_eq!((response.status, &response.json()[0]["state"]), (200, &json!("pending")), "{response:?}");
-    let audit = server.send(Method::GET, "/v1/audit", "", "").await.json();
+    let audit = server.send(Method::GET, "/v1/audit", &server.key, "").await.json();
     assert_eq!((&audit[0]["actor"], &audit[0]["verb"]), (&json!("uid 7, dashboard"), &json!("events retry")));
-    let details = server.send(Method::GET, "/v1/events/evt-1", "", "").await.json();
+    let details = server.send(Method::GET, "/v1/events/evt-1", &server.key, "").await.json();
     assert_eq!(details["timeline"][1]["what"], "events retry by uid 7, dashboard", "{details}");
 }
 
@@ -64,11 +64,11 @@ async fn cross_site_request_is_rejected_even_with_a_key() {
     }
     let form = format!("{key}Content-Type: text/plain\r\n");
     server.send(Method::POST, "/v1/operate", &form, RETRY).await.problem(415);
-    assert_eq!(server.send(Method::GET, "/v1/events", "", "").await.json()["events"][0]["status"], "failed");
+    assert_eq!(server.send(Method::GET, "/v1/events", &server.key, "").await.json()["events"][0]["status"], "failed");
 }
 
 #[tokio::test]
-async fn lists_require_a_token_or_key_once_a_token_is_configured() {
+async fn token_file_and_key_open_every_route() {
     let dir = tempfile::tempdir().unwrap();
     let token = dir.path().join("token");
     std::fs::write(&token, "s3cret\n").unwrap();
@@ -76,13 +76,22 @@ async fn lists_require_a_token_or_key_once_a_token_is_configured() {
         start_server_with(Http { listen: "127.0.0.1:0".into(), token_file: Some(token), ..Http::default() }).await;
     insert_failed_event(&server);
     let key = bearer(&server.services.keys.issue("uid 7").unwrap());
-    for path in ["/v1/events", "/v1/events/evt-1", "/v1/inbox", "/v1/audit", "/v1/log", "/v1/events/evt-1/payload"] {
+    for path in [
+        "/v1/status",
+        "/v1/history",
+        "/v1/events",
+        "/v1/events/evt-1",
+        "/v1/inbox",
+        "/v1/audit",
+        "/v1/log",
+        "/v1/events/evt-1/payload",
+    ] {
         server.send(Method::GET, path, "", "").await.problem(401);
         for headers in [bearer("s3cret"), key.clone()] {
             assert_eq!(server.send(Method::GET, path, &headers, "").await.status, 200, "{path}");
         }
     }
-    for path in ["/", "/v1/status", "/v1/history", "/metrics", "/livez"] {
+    for path in ["/", "/metrics", "/livez"] {
         assert_ne!(server.send(Method::GET, path, "", "").await.status, 401, "{path}");
     }
     assert_eq!(operate(&server, &bearer("s3cret"), RETRY).await.status, 200);
@@ -102,7 +111,8 @@ async fn event_list_filters_by_time_paginates_and_explains_waits() {
         )
         .unwrap();
     let noon = time::parse("2026-12-01 12:00").unwrap();
-    let get = async |query: &str| server.send(Method::GET, &format!("/v1/events?{query}"), "", "").await.json();
+    let get =
+        async |query: &str| server.send(Method::GET, &format!("/v1/events?{query}"), &server.key, "").await.json();
     let list = async |query: String| {
         let found = get(&query).await;
         let row = |row: &serde_json::Value| format!("{}: {}", row["event_id"], row["waits_for"]).replace('"', "");
@@ -133,9 +143,9 @@ async fn invalid_filters_and_ids_are_rejected() {
     for query in
         ["status=gone", "limit=0", "limit=501", "limit=x", "aggregate=asset", "colour=red", "from=noon", "after=x"]
     {
-        server.send(Method::GET, &format!("/v1/events?{query}"), "", "").await.problem(400);
+        server.send(Method::GET, &format!("/v1/events?{query}"), &server.key, "").await.problem(400);
     }
-    server.send(Method::GET, "/v1/events/none", "", "").await.problem(404);
+    server.send(Method::GET, "/v1/events/none", &server.key, "").await.problem(404);
     let key = bearer(&server.services.keys.issue("uid 7").unwrap());
     server.send(Method::GET, "/v1/inbox/1/payload", &key, "").await.problem(404);
     server.send(Method::GET, "/v1/inbox/one/payload", &key, "").await.problem(400);
@@ -174,7 +184,7 @@ async fn webhook_parameter_narrows_lists_and_commands() {
         tx.commit().unwrap();
     };
     configure(&["crm"]);
-    let get = async |path: &str| server.send(Method::GET, path, "", "").await;
+    let get = async |path: &str| server.send(Method::GET, path, &server.key, "").await;
     let key = bearer(&server.services.keys.issue("uid 7").unwrap());
 
     const REPLAY: &str = r#"{"verb": "events_replay", "webhook": "crm", "ids": ["evt-1"]}"#;

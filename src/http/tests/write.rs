@@ -105,7 +105,7 @@ pub(super) fn event(id: &str, version: i64) -> String {
 async fn asset_is_created_read_and_updated_by_version() {
     let server = start_server("127.0.0.1:0").await;
     let unit = r#"{"name":"Hydraulic unit A","material":"S45C"}"#;
-    server.send(Method::GET, "/v1/assets/asset-042", "", "").await.problem(404);
+    server.send(Method::GET, "/v1/assets/asset-042", &server.key, "").await.problem(404);
     server.put("asset-042", "If-Match: \"1\"", unit).await.problem(412);
     let created = server.put("asset-042", "If-None-Match: *", unit).await;
     assert_eq!((created.status, created.head.contains("etag: \"1\"")), (201, true), "{created:?}");
@@ -114,7 +114,7 @@ async fn asset_is_created_read_and_updated_by_version() {
     let mut expected = json!({"asset_id": "asset-042", "name": "Hydraulic unit A", "material": "S45C", "version": 1});
     expected["event_id"] = body["event_id"].clone();
     assert_eq!(body, expected);
-    assert_eq!(server.send(Method::GET, "/v1/assets/asset-042", "", "").await.json(), expected);
+    assert_eq!(server.send(Method::GET, "/v1/assets/asset-042", &server.key, "").await.json(), expected);
 
     let again = server.put("asset-042", "If-None-Match: *", unit).await;
     assert_eq!(again.problem(412)["version"], 1);
@@ -137,7 +137,10 @@ async fn asset_ids_are_percent_decoded() {
     {
         let created = server.put(path, "If-None-Match: *", unit).await;
         assert_eq!((created.status, created.json()["asset_id"].clone()), (201, json!(id)), "{path}: {created:?}");
-        assert_eq!(server.send(Method::GET, &format!("/v1/assets/{path}"), "", "").await.json()["asset_id"], id);
+        assert_eq!(
+            server.send(Method::GET, &format!("/v1/assets/{path}"), &server.key, "").await.json()["asset_id"],
+            id
+        );
     }
     for bad in ["%ff", "a%00b", &"x".repeat(limits::NAME_CHARS + 1)] {
         server.put(bad, "If-None-Match: *", unit).await.problem(400);
@@ -176,7 +179,7 @@ async fn foreign_assets_table_disables_only_the_asset_routes() {
     server.database().execute_batch("CREATE TABLE assets (isin TEXT, price REAL)").unwrap();
     let rejected = server.put("a", "If-None-Match: *", r#"{"name":"n","material":"m"}"#).await.problem(409);
     assert!(rejected["detail"].as_str().unwrap().contains("an incompatible table assets"), "{rejected}");
-    server.send(Method::GET, "/v1/assets/a", "", "").await.problem(409);
+    server.send(Method::GET, "/v1/assets/a", &server.key, "").await.problem(409);
     assert_eq!(server.post(JSON, &event("e1", 1)).await.status, 201);
 }
 
@@ -432,7 +435,7 @@ async fn unknown_methods_and_paths_are_problem_documents() {
     for path in ["/v1/events/", "/v1", "//livez", "/v1/assets", "/%2e%2e/etc/passwd", "/v1/assets//"] {
         server.send(Method::GET, path, "", "").await.problem(404);
     }
-    let head = server.send(Method::HEAD, "/v1/status", "", "").await;
+    let head = server.send(Method::HEAD, "/v1/status", &server.key, "").await;
     assert_eq!((head.status, head.body.as_str()), (200, ""));
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{World, application, eventually, s};
 use crate::support::{await_status, open, run};
-use crate::support::{http_get, query_i64, query_string};
+use crate::support::{http_get_with_key, query_i64, query_string};
 
 const NOTES: &str = "CREATE TABLE notes (id INTEGER PRIMARY KEY, body TEXT, pin TEXT);";
 const CAPTURE: &str = "capture add notes --exclude pin";
@@ -152,7 +152,7 @@ fn capture_erased_by_a_reset_is_reported_until_it_is_refreshed() {
         scenario.execute(&format!("DROP VIEW outboxd_emit; {drop_all} {NOTES} {}", migration_script()));
         scenario.await_report("its capture was lost");
         let path = if has_tenants { "/v1/captures?tenant=acme" } else { "/v1/captures" };
-        let (_, captures) = http_get(&scenario.node.http_address().expect("an HTTP address"), path);
+        let (_, captures) = http_get_with_key(&scenario.node, path);
         assert!(captures.contains("its capture was lost"), "{captures}");
         run(&scenario.node, if has_tenants { "capture refresh --tenant acme notes" } else { "capture refresh notes" });
         scenario.assert_captured();
@@ -190,7 +190,7 @@ fn full_reset_is_in_the_status_over_http_and_keeps_the_source_of_the_running_dae
     let source = query_string(&scenario.file, SOURCE);
     scenario.execute(&format!("DROP VIEW outboxd_emit; {}", scenario.for_all_tables("DROP TABLE")));
     scenario.await_report("tables_dropped");
-    let (code, status) = http_get(&scenario.node.http_address().expect("an HTTP address"), "/v1/status");
+    let (code, status) = http_get_with_key(&scenario.node, "/v1/status");
     assert!(code == 200 && status.contains("tables_dropped"), "{code} {status}");
     outboxd_core::maintenance::init(&scenario.file, "", false).expect("init");
     assert_eq!(query_string(&scenario.file, SOURCE), source);

@@ -17,7 +17,7 @@ fn log_shows_what_was_sent_and_answered_without_secrets() {
     node.set_webhook("billing", "url", receiver.url() + "?key=hunter2-key").set("http.listen", "127.0.0.1:0");
     node.set_webhook("billing", "headers_file", headers_file).set_webhook("billing", "method", "PUT");
     node.set_webhook("billing", "path", "json_array(:aggregate_id)").set_webhook("billing", "rejected_statuses", 409);
-    node.set_webhook("billing", "retry_schedule", Vec::<&str>::new());
+    node.set_webhook("billing", "retry_schedule", Vec::<&str>::new()).set("http.tokens", "tokens");
     receiver.respond(|request| match request.event_id() {
         "evt-1" => {
             Response::status(202).body(format!("task 7\x1b[2J {} {}", request.header("authorization"), request.target))
@@ -50,8 +50,9 @@ fn log_shows_what_was_sent_and_answered_without_secrets() {
         serde_json::from_str(&http.send("GET", "/v1/webhooks/billing/requests", &[], b"").unwrap().body).unwrap()
     };
     assert_eq!(get(node.http_with_key().unwrap()), requests);
-    let masked = get(HttpClient::connect(&node.http_address().unwrap()).unwrap());
-    assert_eq!([&masked[0]["response"], &masked[1]["response"], &masked[1]["path"]], ["exists", "***", "/***"]);
+    let reader = run(&node, "token grafana read");
+    let masked = get(HttpClient::connect(&node.http_address().unwrap()).unwrap().with_key(reader.trim()));
+    assert_eq!([&masked[0]["response"], &masked[1]["response"], &masked[1]["path"]], ["***", "***", "/***"]);
 }
 
 #[test]

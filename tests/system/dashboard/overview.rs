@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::assert_accessible;
 use crate::browser::Browser;
 use crate::support::webhooks::Site;
-use crate::support::{World, await_eq, await_published, await_status, http_get, run, run_args, s};
+use crate::support::{World, await_eq, await_published, await_status, http_get_with_key, run, run_args, s};
 
 /// Starts the daemon and returns the address of its dashboard.
 fn start(node: &mut Node) -> String {
@@ -33,9 +33,9 @@ fn charts_of_a_young_daemon_have_axes_and_the_chosen_range() {
     let mut node = world.node("shop");
     run(&node, "pause");
     world.application(&node).commit(&EventGenerator::new("asset", 5).take(130)).expect("commit");
-    let address = start(&mut node);
+    start(&mut node);
     let browser = Browser::start(world.path());
-    browser.open(&address);
+    browser.open(run(&node, "dashboard").trim());
     await_texts(&browser, ".chart:first-child .y-axis span", &["150", "100", "50", "0"]);
     assert_eq!(browser.run(MINUTES), 5);
     for (range, minutes) in [("Day", 1440), ("Hour", 60), ("5 min", 5)] {
@@ -45,7 +45,7 @@ fn charts_of_a_young_daemon_have_axes_and_the_chosen_range() {
     }
 
     // The start is not an outage, but a stopped server is.
-    let (_, history) = http_get(&node.http_address().expect("an address"), "/v1/history");
+    let (_, history) = http_get_with_key(&node, "/v1/history");
     assert_eq!(serde_json::from_str::<Value>(&history).expect("JSON")[0]["nats_unreachable"], false);
     await_texts(&browser, ".away", &[]);
     world.nats.stop().expect("stopped");
@@ -63,9 +63,9 @@ fn consuming_node_shows_publishing_charts_only_once_it_publishes() {
     let client = world.client();
     client.create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
     client.publish("events.asset.1.created", &[], b"not an event").expect("published");
-    let address = start(&mut node);
+    start(&mut node);
     let browser = Browser::start(world.path());
-    browser.open(&address);
+    browser.open(run(&node, "dashboard").trim());
     await_texts(&browser, ".chart figcaption > span", &["Applied per second", "Waiting events", "Dead letters"]);
     await_texts(&browser, ".chart:last-child output", &["1"]);
     await_texts(&browser, ".figures dt", &["Applied", "Inbox lag", "Waiting", "Duplicates", "Dead letters"]);
@@ -79,9 +79,9 @@ fn consuming_node_shows_publishing_charts_only_once_it_publishes() {
 #[test]
 fn node_with_only_webhooks_charts_deliveries() {
     let (site, mut node, _receiver) = Site::with_webhook("shop", "crm");
-    let address = start(&mut node);
+    start(&mut node);
     let browser = Browser::start(site.path());
-    browser.open(&address);
+    browser.open(run(&node, "dashboard").trim());
     let titles = ["Pending events", "Oldest pending age", "Delivered per second", "Latency"];
     await_texts(&browser, ".chart figcaption > span", &titles);
     await_texts(&browser, ".chart:first-child output", &["0"]);
@@ -114,7 +114,7 @@ fn migration_of_many_tables_is_one_listed_problem_and_keeps_the_connection_time(
     let mut items = Vec::from_iter(tables.iter().take(5).map(|table| format!("{table}: columns added: <b>")));
     items.push("and 3 more".into());
     let browser = Browser::start(world.path());
-    browser.open(&address);
+    browser.open(run(&node, "dashboard").trim());
     await_texts(&browser, ".verdict .items li", &Vec::from_iter(items.iter().map(String::as_str)));
     let text = run(&node, "status");
     let expected = format!("Captures are out of date\n       - {}\n", items.join("\n       - "));
