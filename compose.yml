@@ -1,6 +1,7 @@
 # An example application whose events go to a webhook and to NATS; you need only one of the two. Run
-# `docker compose up --build` or `podman-compose up --build`, then open http://127.0.0.1:8787. To use your own
-# application, replace the `shop` service but keep its volume and user. docs/containers.md explains why.
+# `docker compose up --build` or `podman-compose up --build`, then open the URL that
+# `docker compose exec outboxd outboxd dashboard` prints. To use your own application, replace the `shop` service but
+# keep its volume and user. docs/containers.md explains why.
 
 services:
   shop:
