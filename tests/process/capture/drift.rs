@@ -32,11 +32,14 @@ fn daemon_updates_captures_after_schema_changes() {
         ALTER TABLE people ADD COLUMN phone TEXT;
         ALTER TABLE people ADD COLUMN totp_secret TEXT;
         ALTER TABLE fixed ADD COLUMN note TEXT;
+        ALTER TABLE members ADD COLUMN town TEXT;
         CREATE UNIQUE INDEX one_nick ON members (nick);
         DROP TABLE gone;
         COMMIT";
     application.execute_batch(migration).expect("migrate");
-    await_log(&node, "now capturing column phone");
+    await_log(&node, "now capturing column town");
+    await_log(&node, "withheld as possible secrets: phone, totp_secret");
+    run(&node, "capture add people --include phone");
     let capture_write = |node: &Node, sql: &str| {
         application.execute_batch(sql).expect(sql);
         last_row(node)
@@ -44,7 +47,7 @@ fn daemon_updates_captures_after_schema_changes() {
     let person = capture_write(&node, "INSERT INTO people VALUES (1, 'Ann', '1234', '555', 'HIDDEN')");
     assert_eq!(person, json!({"id": 1, "full_name": "Ann", "phone": "555"}));
     assert_eq!(capture_write(&node, "INSERT INTO fixed VALUES (1, 'new')"), json!({"id": 1}));
-    capture_write(&node, "INSERT OR REPLACE INTO members VALUES (2, 'owl')");
+    capture_write(&node, "INSERT OR REPLACE INTO members VALUES (2, 'owl', NULL)");
     assert_eq!(count_events(&node, "members.deleted"), 1);
 
     let reports_dropped_table =

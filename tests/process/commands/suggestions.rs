@@ -8,7 +8,9 @@ use outboxd_lab::tenants::{FLAT, Tenants};
 use super::*;
 use crate::support::{World, executable};
 
-const USERS: &str = "CREATE TABLE users (id INTEGER PRIMARY KEY, password TEXT)";
+/// The large value causes advice.
+const USERS: &str =
+    "CREATE TABLE users (id INTEGER PRIMARY KEY, photo BLOB); INSERT INTO users VALUES (1, zeroblob(200000))";
 
 /// An operator's shell.
 struct Shell {
@@ -54,7 +56,7 @@ impl Shell {
         assert!(self.follow("events show missing").contains("order.paid"));
         assert!(self.follow("events show 1").contains("order.paid"));
         self.follow("capture add users");
-        assert!(self.follow("capture refresh missing").contains("--exclude password"));
+        assert!(self.follow("capture refresh missing").contains("--exclude photo"));
         self.outboxd("capture remove users --forget-versions");
     }
 }

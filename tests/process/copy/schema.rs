@@ -61,7 +61,7 @@ fn unpublished_columns_are_left_out_with_what_depends_on_them() {
         "CREATE TABLE users (id INTEGER PRIMARY KEY, badge INTEGER UNIQUE, pin TEXT UNIQUE,
             \"has\npin\" AS (\"pin\" > ''));
         CREATE INDEX by_pin ON users (lower(\"pin\"))",
-        &[&["users", "--key", "badge", "--exclude", "pin"]],
+        &[&["users", "--key", "badge", "--exclude", "pin", "--include", "has\npin"]],
     );
     execute(&pair.source, "ALTER TABLE users ADD COLUMN api_token TEXT");
     let (script, conn) = script(&pair, &[]);

@@ -61,7 +61,9 @@ fn secret_that_is_excluded_after_a_backfill_is_not_sent() {
              INSERT INTO people SELECT i, 'kept', '{MARK}' FROM n"
         ),
     );
-    try_run(&node, "capture add people").ok().expect("captured");
+    // The record is that of a release whose `capture add` published secrets.
+    try_run(&node, "capture add people --include password_hash").ok().expect("captured");
+    execute(&node, "UPDATE outboxd_captures SET spec = json_remove(spec, '$.is_screened', '$.included')");
     // The warning appears while the backfill is still waiting for the write lock.
     let lock = application::open(&node.database()).expect("open database");
     let errors = world.path().join("errors");

@@ -88,7 +88,7 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
     }
     let mut result = CaptureResult::new(&plan.table, &spec.aggregate_type, CaptureState::Captured, String::new());
     result.warnings = warnings::collect(tx, &spec, &plan);
-    let withheld = withholding::describe(&plan.table, &base, &spec);
+    let withheld = withholding::describe(&base, &spec);
     if let Some(drift) = &existing {
         let is_same = base.has_same_options(&spec) && spec.follow == drift.recorded.follow;
         if !is_same && !options.refresh && options.include.is_none() {

@@ -8,7 +8,6 @@ use crate::common::secrets::{self, SecretRules, rows, sample};
 use crate::common::spec::{CaptureOptions, CaptureSpec, contains};
 use crate::common::{derived, identity, table};
 use outboxd_store::sqlite::error::Result;
-use outboxd_store::suggest;
 
 /// Returns the record that `options` make of `base`, which has the defaults if the capture `is_new`. A column that an
 /// existing record publishes in the same way is not judged again, so repeating a command changes nothing.
@@ -77,12 +76,13 @@ pub(super) fn resolve(
 }
 
 /// Names the columns that `spec` withholds and `base` did not.
-pub(super) fn describe(table: &str, base: &CaptureSpec, spec: &CaptureSpec) -> Option<String> {
+pub(super) fn describe(base: &CaptureSpec, spec: &CaptureSpec) -> Option<String> {
     let is_new = |column: &&str| !contains(&base.withheld, column);
     let columns = Vec::from_iter(spec.withheld.iter().map(String::as_str).filter(is_new));
-    let include = suggest!(CaptureAdd, table, "--include", "COLUMN");
     let is_shown = !columns.is_empty() && spec.image != Image::Key;
-    is_shown.then(|| format!("withheld as possible secrets: {}; to publish one, run `{include}`", columns.join(", ")))
+    is_shown.then(|| {
+        format!("withheld as possible secrets: {}; name a column in --include to publish it", columns.join(", "))
+    })
 }
 
 /// Returns whether `new` publishes values of existing rows that `old` has withheld. Only a backfill sends these values.
