@@ -98,6 +98,9 @@ fn schema_problems_are_reported_with_working_fixes() {
 
     execute(&node, "CREATE TABLE users (id INTEGER PRIMARY KEY, password)");
     node.cli(&["capture", "add", "users"]).expect("run command").ok().expect("add capture");
+    DoctorReport::run(&node).assert_finding("captured columns", "ok", "withheld pending your review: password", "");
+    // An earlier release's `capture add` published the column.
+    execute(&node, "UPDATE outboxd_captures SET spec = json_remove(spec, '$.is_screened', '$.withheld')");
     DoctorReport::run(&node).assert_finding(
         "captured columns",
         "warn",

@@ -10,6 +10,7 @@ use super::identity;
 use super::plan::{TriggerGenerator, TriggerPlan};
 use super::secrets::{self, SecretRules, sample};
 use super::spec::{CaptureOptions, CaptureSpec, contains};
+pub(crate) use super::survey::EarlierColumns;
 pub use super::survey::{SURVEY, SkippedTable, Survey};
 use super::{derived, fallback_key, table};
 use outboxd_event::text::matches_pattern;
@@ -277,7 +278,9 @@ impl Declarations {
         spec.generated = derived::inputs(conn, table)?;
         spec.declared = Some(Box::new(options.clone()));
         // Similar columns make a table a look-alike only until the table has a record or its own `[[capture.table]]`.
-        let is_undecided = previous.is_none() && spec.is_external && !self.has_options(table);
+        let is_undecided = previous.is_none() && !self.has_options(table);
+        let excluded = options.exclude.as_deref().unwrap_or_default();
+        let duplicates = if previous.is_none() { derived::duplicates(conn, table, excluded)? } else { Vec::new() };
         let empty_record = CaptureSpec::default();
         let former = previous.and_then(|previous| previous.declared.as_deref());
         let previous = previous.unwrap_or(&empty_record);
@@ -307,6 +310,7 @@ impl Declarations {
             secret_names.contains(column) && !was_screened(column)
                 || contains(&hidden, column)
                 || contains(setup.left_out, column)
+                || contains(&duplicates, column)
                 || contains(&previous.withheld, column)
                 || contains(&previous.pending, column) && previous.has_exclusions()
                 || was_renamed(column)

@@ -53,15 +53,39 @@ pub(crate) fn computed_from(inputs: &Inputs, sources: &[String], is_exempt: impl
 pub(crate) fn copies_of_hidden(conn: &Connection, table: &str, spec: &CaptureSpec, current: &[String]) -> Vec<String> {
     let has_values_of = |column: &str, source: &str| {
         let sql = format!(
-            "SELECT 1 FROM (SELECT {} AS copy, {} AS source FROM {} NOT INDEXED LIMIT {SAMPLE_ROWS})
-             WHERE octet_length(source) >= {MIN_COPIED_BYTES} AND instr(copy, source)",
-            quote(column),
-            quote(source),
-            quote(table)
+            "SELECT 1 FROM ({}) WHERE octet_length(source) >= {MIN_COPIED_BYTES} AND instr(copy, source)",
+            sample(table, column, source)
         );
         conn.prepare(&sql).and_then(|mut statement| statement.exists([])).unwrap_or(false)
     };
     let sources = Vec::from_iter(spec.exclude.iter().chain(&spec.withheld).filter(|name| contains(current, name)));
     let undecided = current.iter().filter(|name| !contains(&spec.columns, name) || contains(&spec.pending, name));
     undecided.filter(|column| sources.iter().any(|source| has_values_of(column, source))).cloned().collect()
+}
+
+/// Returns the columns of a table without a record that repeat one of the `excluded` columns in all of the first rows.
+/// A migration may have copied the column before the capture began. Numbers and times are often equal by chance.
+pub(crate) fn duplicates(conn: &Connection, table: &str, excluded: &[String]) -> Result<Vec<String>> {
+    if excluded.is_empty() {
+        return Ok(Vec::new());
+    }
+    let repeats = |column: &str, source: &str| {
+        let sql = format!(
+            "SELECT min(copy IS source) FROM ({}) WHERE typeof(source) = 'text' AND octet_length(source) >= \
+             {MIN_COPIED_BYTES} AND source NOT GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9][ T]*'",
+            sample(table, column, source)
+        );
+        conn.query_row(&sql, [], |row| row.get(0)).unwrap_or(false)
+    };
+    let columns = table::columns(conn, table)?;
+    let names = Vec::from_iter(columns.iter().map(|column| column.name.clone()));
+    let sources = Vec::from_iter(excluded.iter().filter(|name| contains(&names, name)));
+    let others = columns.into_iter().filter(|column| column.pk == 0 && !contains(excluded, &column.name));
+    Ok(others.map(|column| column.name).filter(|name| sources.iter().any(|source| repeats(name, source))).collect())
+}
+
+/// Returns the query for two columns of the first rows, as `copy` and `source`.
+fn sample(table: &str, copy: &str, source: &str) -> String {
+    let columns = format!("{} AS copy, {} AS source", quote(copy), quote(source));
+    format!("SELECT {columns} FROM {} NOT INDEXED LIMIT {SAMPLE_ROWS}", quote(table))
 }

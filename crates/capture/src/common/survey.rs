@@ -77,6 +77,16 @@ pub struct Survey {
     /// The [`checksum`] that each skipped table had when it was first skipped, if the table was small enough.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) checksums: BTreeMap<String, u32>,
+    /// What the triggers of an earlier outbox showed about each table that has not been captured since.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) earlier_columns: BTreeMap<String, EarlierColumns>,
+}
+
+/// The columns of a table that an earlier outbox knew, and those that it did not publish.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EarlierColumns {
+    pub(crate) all: Vec<String>,
+    pub(crate) left_out: Vec<String>,
 }
 
 impl Survey {

@@ -31,6 +31,7 @@ pub(super) fn apply_options(
         let mut suspects = secrets::by_schema(conn, name, &spec, SecretRules::Current)?;
         if is_new {
             suspects.extend(hidden_by_original(conn, name, &spec)?);
+            suspects.extend(derived::duplicates(conn, name, &spec.exclude)?);
         }
         for column in suspects {
             if spec.publishes(&column) && !was_published(&column) && !is_named(&column) {
@@ -43,11 +44,14 @@ pub(super) fn apply_options(
     Ok(spec)
 }
 
-/// Returns the columns that another capture leaves out, if this table is named like a copy of that capture's table.
+/// Returns the columns that another capture leaves out, if this table is a look-alike of that capture's table.
 fn hidden_by_original(conn: &Connection, name: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
     let key = table::default_key(conn, name)?;
     let records = record::recorded(conn)?;
-    let originals = records.iter().filter(|(other, _)| identity::has_derived_name(other, name));
+    let is_similar =
+        |other: &CaptureSpec| !spec.has_exclusions() && identity::are_similar(&other.columns, &spec.columns);
+    let originals =
+        records.iter().filter(|(table, other)| identity::has_derived_name(table, name) || is_similar(other));
     let hidden = originals.flat_map(|(_, other)| identity::hidden_by(other, &spec.columns));
     Ok(hidden.filter(|column| !contains(&key, column)).collect())
 }
@@ -85,11 +89,12 @@ pub(super) fn describe(base: &CaptureSpec, spec: &CaptureSpec) -> Option<String>
     })
 }
 
-/// Returns whether `new` publishes values of existing rows that `old` has withheld. Only a backfill sends these values.
+/// Returns whether `new` publishes values of existing rows that `old` has left out. Only a backfill sends these values.
 pub(super) fn reveals_values(conn: &Connection, table: &str, old: &CaptureSpec, new: &CaptureSpec) -> Result<bool> {
     if new.image == Image::Key {
         return Ok(false);
     }
-    let released = Vec::from_iter(old.withheld.iter().filter(|column| new.publishes(column)).cloned());
+    let released =
+        Vec::from_iter(old.columns.iter().filter(|column| !old.publishes(column) && new.publishes(column)).cloned());
     Ok(rows::reveals_values(old, new) || table::differs_from_defaults(conn, table, &released)?)
 }

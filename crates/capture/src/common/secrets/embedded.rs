@@ -21,10 +21,10 @@ static HASH: LazyLock<Regex> = LazyLock::new(|| {
     compile(&format!(r"(?:(?:{with_fields}){FIELD}+|{without_fields})[[:alnum:]./+=\\]{{{MIN_ENCODED_BYTES}}}"))
 });
 
-/// Captures the password in `scheme://user:password@host`, or in a URL's parameter `password`.
+/// Captures the password in `scheme://user:password@host`, or a URL's parameter such as `password`.
 static URL_PASSWORD: LazyLock<Regex> = LazyLock::new(|| {
     const USER_INFO: &str = r#"[^\s/:"\\?#]*:([^\s/@"\\?#]+)@[[:alnum:]\[]"#;
-    const PARAMETER: &str = r#"[^\s"]*(?:[?&;]|\\u0026)[pP]assword=([^\s&;"\\#]+)"#;
+    const PARAMETER: &str = r#"[^\s"]*(?:[?&;]|\\u0026)(?i:password|access_token|client_secret)=([^\s&;"\\#]+)"#;
     compile(&format!(r":\\*/\\*/(?:{USER_INFO}|{PARAMETER})"))
 });
 
@@ -36,7 +36,8 @@ static PLACEHOLDER: LazyLock<Regex> = LazyLock::new(|| {
     const VARIABLE: &str = r"<.*>|\[.*\]|[=$#]?\{.*\}|\$[A-Z_]+|%s|%\(\w+\)s";
     const WORD: &str = r"(?i:(?:your[_-]?)?(?:password|passwd|pass|pwd)|redacted|filtered)";
     const SCHEMA: &str = r"(?i:string|text|true|false|null|none|(?:required|optional|nullable)(?:\|.*)?)";
-    compile(&format!("^(?:{MASK}|{VARIABLE}|{WORD}|{SCHEMA})$"))
+    const VERSION: &str = r"[~^<>= ]*\d+\.[\dx]+\.[\dx]+(?:[- ].*)?|[~^]\d[\d.]*";
+    compile(&format!("^(?:{MASK}|{VARIABLE}|{WORD}|{SCHEMA}|{VERSION})$"))
 });
 
 fn compile(pattern: &str) -> Regex {
@@ -55,7 +56,8 @@ pub(super) fn has_url_with_password(text: &[u8]) -> bool {
     passwords.any(|password| !is_placeholder(password.as_bytes()) && !PORT_IN_LIST.is_match(password.as_bytes()))
 }
 
-/// Returns whether a text stands in for a secret, as `****`, `${DB_PASSWORD}` and the `string` of a schema do.
+/// Returns whether a text stands in for a secret, as `****`, `${DB_PASSWORD}` and the `string` of a schema do, or is
+/// the version of a package such as `jsonwebtoken`.
 pub(super) fn is_placeholder(text: &[u8]) -> bool {
     PLACEHOLDER.is_match(text)
 }
@@ -97,6 +99,7 @@ mod tests {
             "smtp://ann@example.com:Rb83mz40@[::1]",
             r#"{"feed":"https:\/\/ann:Rb83%21@example.com\/a"}"#,
             "see https://user:password@example.com or https://ann:Rb83mz40@example.com",
+            "https://example.com/feed?access_token=Rb83mz40",
             "jdbc:postgresql://db/shop?user=ann&password=Rb83mz40",
         ] {
             assert!(has_url_with_password(text.as_bytes()), "{text}");

@@ -3,7 +3,7 @@
 //! | The name | The string is a secret |
 //! |---|---|
 //! | suggests a secret, as `password` and `apiKey` do | unless it is a placeholder or the text of a user interface |
-//! | has other meanings too, as `pin` and `token` have | if it also has eight bytes, a digit and no space |
+//! | has other meanings too, as `pin` and `token` have | if it also has eight bytes, two digits and no space |
 //! | describes a secret, as `token_url` does | if it also has a long run of letters and digits |
 
 use std::cell::RefCell;
@@ -28,6 +28,12 @@ const DESCRIBING: &[&str] = &[
     "name", "path", "placeholder", "prompt", "source", "status", "strength", "title", "uri", "url", "version",
 ];
 
+/// Beside one of these words, a token is a position in a list: `nextPageToken`.
+const PAGING: &[&str] = &["continuation", "input", "next", "output", "page", "pagination", "previous", "sync"];
+
+/// Names that have other meanings too, besides the [ordinary words](harmless::is_ordinary_word).
+const AMBIGUOUS: &[&str] = &["authorization", "credential", "credentials", "token"];
+
 /// "Password" in the translations of a user interface. Words in other scripts are recognized by their letters.
 #[rustfmt::skip]
 const TRANSLATIONS: &[&str] = &[
@@ -47,8 +53,14 @@ enum NameKind {
 impl NameKind {
     fn of(name: &str) -> Self {
         let mut words = words(name);
-        if words == ["authorization"] || words == ["token"] || harmless::is_ordinary_word(name) {
+        if AMBIGUOUS.contains(&words.concat().as_str()) || harmless::is_ordinary_word(name) {
             return Self::Ambiguous;
+        }
+        if let [.., paging, token] = &words[..]
+            && token == "token"
+            && PAGING.contains(&paging.as_str())
+        {
+            return Self::Harmless;
         }
         // A name with a space is a sentence, as the keys of many translations are.
         if name.contains(' ') || !may_be_secret("", name) || harmless::is_harmless_name("", name) {
@@ -146,7 +158,10 @@ fn is_secret_text(name: &str, text: &str) -> bool {
 }
 
 fn is_opaque(text: &str) -> bool {
-    text.len() >= 8 && !text.contains(' ') && text.contains(|c: char| c.is_ascii_digit() || c == '=')
+    let digits = text.bytes().filter(u8::is_ascii_digit).count();
+    let is_encoded =
+        digits >= 2 || text.ends_with('=') || digits == 1 && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    text.len() >= 8 && !text.contains(' ') && is_encoded
 }
 
 /// Returns whether a text is what a user interface shows for the member `name`, such as `Forgot your password?`.
@@ -164,7 +179,10 @@ fn is_label(name: &str, text: &str) -> bool {
         is_foreign || name_words.contains(&word) || TRANSLATIONS.contains(&word.as_str())
     };
     let is_sentence = parts.len() > 1 && text.starts_with(char::is_uppercase);
-    is_sentence || parts.iter().any(is_telling)
+    // A person chooses a password, but no token or key is a capitalized word.
+    let is_generated = name_words.last().is_some_and(|last| last == "token" || last == "key");
+    let is_word = text.strip_prefix(char::is_uppercase).is_some_and(|rest| rest.chars().all(char::is_lowercase));
+    is_sentence || is_generated && is_word || parts.iter().any(is_telling)
 }
 
 #[cfg(test)]
@@ -202,6 +220,9 @@ mod tests {
             r#"{"forgot_password": "Forgot it?", "password_too_short": "Use at least 8 characters."}"#,
             r#"{"Enter your password": "Voer-het-in"}"#,
             r#"{"password": ["is too short"]}"#,
+            r#"{"jsonwebtoken": "^9.0.2", "cookie-parser": "1.4.7", "credentials": "same-origin"}"#,
+            r#"{"nextPageToken": "CAUQAA42", "input_token": "NextToken", "bearerToken": "Jeton"}"#,
+            r#"{"token": "markup.heading.1"}"#,
             r#"{"password": "[FILTERED]", "api_key": "********", "secret": "={{ $env.SECRET }}"}"#,
             r#"{"salt": "0.3 g", "pin": "A4", "cookie": "chocolate", "token": "ETH"}"#,
             r#"{"token_url": "https://example.com/oauth2/v2.0/token", "secret_name": "billing"}"#,

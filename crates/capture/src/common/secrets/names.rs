@@ -187,12 +187,14 @@ const TABLE_WORDS: &[&str] = &[
 /// [`VALUE_WORDS`].
 const CONTENT_WORDS: &[&str] = &["checksum", "data", "dek", "hashed", "payload", "signature", "value"];
 
-/// Like [`KNOWN`], for n8n, Laravel Passport, Gitea and Web Push.
+/// Like [`KNOWN`], for django-allauth, n8n, Laravel Passport, Gitea and Web Push.
 const ALSO_KNOWN: &[(&str, &str)] = &[
+    ("account_emailconfirmation", "key"),
     ("execution_data", "data"),
     ("oauth_auth_codes", "id"),
     ("push_mirror", "remote_address"),
     ("push_subscriptions", "auth"),
+    ("socialaccount_socialapp", "key"),
     ("task", "payload_content"),
 ];
 

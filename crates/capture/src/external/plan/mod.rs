@@ -261,6 +261,7 @@ impl Planner<'_> {
 
     fn finish(self, own: &Connection) -> Result<Plan> {
         let resumed = self.captured_after_backup(own)?;
+        let earlier_columns = self.remaining_earlier_columns()?;
         let Self { state, given, captures, deferred, for_queries, mut installation, mut notices, .. } = self;
         let has_emit_table = installation.has_emit_table;
         let is_kept = |table: &str| {
@@ -286,7 +287,8 @@ impl Planner<'_> {
         let planned = captures.iter().filter(|capture| capture.layout.is_some());
         let captured = Vec::from_iter(planned.map(|capture| capture.record.label()));
         let survey = Survey::next(self.conn, state.survey.as_ref(), self.tables, &captured, self.skipped, is_waiting);
-        let survey = Survey { held: self.held, has_pattern: given.declarations.has_pattern(), ..survey };
+        let survey =
+            Survey { held: self.held, has_pattern: given.declarations.has_pattern(), earlier_columns, ..survey };
         let is_new =
             |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));
         let is_lasting = |skipped: &&SkippedTable| !survey.held.get(&skipped.table).is_some_and(Hold::is_brief);

@@ -210,7 +210,7 @@ impl<'a> Planner<'a> {
         let followed = known.map(|input| self.follow(name, &input.spec, None, rules)).transpose()?;
         let others = Vec::from_iter(self.state.table_records().map(|(_, record)| &record.spec));
         let options = self.given.declarations.options_of(name).unwrap_or_default();
-        let left_out = if self.given.is_takeover { self.left_out_by_triggers(name, &options)? } else { Vec::new() };
+        let left_out = self.left_out_by_triggers(name, &options)?;
         let setup = CaptureSetup { external: Some(&others), rules, left_out: &left_out };
         let spec = self.given.declarations.for_query(self.conn, name, followed, setup)?;
         let plan = table::plan_for_key(self.conn, name, sample_triggers)?;

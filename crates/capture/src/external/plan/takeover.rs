@@ -1,6 +1,12 @@
 //! Finds the columns that an earlier outbox did not publish. Its records are lost, but its triggers remain.
+//!
+//! A plan drops the triggers of a table that it does not capture. The survey keeps what they showed, until the table
+//! gets a record.
+
+use std::collections::BTreeMap;
 
 use super::Planner;
+use crate::common::declared::EarlierColumns;
 use crate::common::spec::{CaptureOptions, contains};
 use crate::common::table;
 use crate::external::log::layout::Layout;
@@ -8,26 +14,46 @@ use crate::external::log::triggers::sample_triggers;
 use outboxd_store::sqlite::error::Result;
 
 impl Planner<'_> {
-    /// Returns the columns to withhold from a table that has no record, because the table's triggers do not log them.
+    /// Returns the columns to withhold from a table when it is first captured or read by a query.
     pub(super) fn left_out_by_triggers(&self, name: &str, options: &CaptureOptions) -> Result<Vec<String>> {
-        let objects = self.schema.of(name);
-        if !objects.is_captured() {
-            return Ok(Vec::new());
-        }
-        // The triggers of a table that only queries read log no values, whatever is hidden.
-        let key_only = table::split_rejection(table::plan_for_key(self.conn, name, sample_triggers))?;
-        if key_only.is_ok_and(|plan| objects.has_layout(&Layout::of(&plan, false))) {
-            return Ok(Vec::new());
-        }
-        let mut left_out = objects.unlogged_columns();
-        let tracked = Vec::from_iter(objects.renamed_columns().into_iter().map(|(_, latest)| latest));
+        let Some(EarlierColumns { all, mut left_out }) = self.earlier_columns(name)? else { return Ok(Vec::new()) };
         let current = table::column_names(self.conn, name)?;
         // A column that was added since is judged like any new column.
         let has_exclusions = options.exclude.as_ref().is_some_and(|names| !names.is_empty());
         let hidden_has_vanished = left_out.iter().any(|column| !contains(&current, column));
-        if !tracked.is_empty() && (has_exclusions || hidden_has_vanished) {
-            left_out.extend(current.into_iter().filter(|column| !contains(&tracked, column)));
+        if has_exclusions || hidden_has_vanished {
+            left_out.extend(current.into_iter().filter(|column| !contains(&all, column)));
         }
         Ok(left_out)
+    }
+
+    /// Returns what the next survey must remember about the tables that the plan gives no record.
+    pub(super) fn remaining_earlier_columns(&self) -> Result<BTreeMap<String, EarlierColumns>> {
+        let has_record = |name: &&String| self.captures.iter().any(|capture| capture.record.table == **name);
+        let mut remaining = BTreeMap::new();
+        for name in self.tables.iter().filter(|name| !has_record(name)) {
+            remaining.extend(self.earlier_columns(name)?.map(|columns| (name.clone(), columns)));
+        }
+        Ok(remaining)
+    }
+
+    /// Returns `None` unless another outbox has captured the table, and has left out a column.
+    fn earlier_columns(&self, name: &str) -> Result<Option<EarlierColumns>> {
+        if self.state.table_records().any(|(_, record)| record.table.eq_ignore_ascii_case(name)) {
+            return Ok(None);
+        }
+        let objects = self.schema.of(name);
+        let left_out = objects.unlogged_columns();
+        if left_out.is_empty() || self.logs_only_key(name)? {
+            return Ok(self.state.survey.as_ref().and_then(|survey| survey.earlier_columns.get(name)).cloned());
+        }
+        let all = objects.renamed_columns().into_iter().map(|(_, latest)| latest).collect();
+        Ok(Some(EarlierColumns { all, left_out }))
+    }
+
+    /// The triggers of a table that only queries read log no values, whatever is hidden.
+    fn logs_only_key(&self, name: &str) -> Result<bool> {
+        let plan = table::split_rejection(table::plan_for_key(self.conn, name, sample_triggers))?;
+        Ok(plan.is_ok_and(|plan| self.schema.of(name).has_layout(&Layout::of(&plan, false))))
     }
 }

@@ -163,6 +163,27 @@ fn new_outbox_withholds_what_the_old_triggers_left_out() {
 }
 
 #[test]
+fn new_outbox_remembers_the_old_triggers_of_a_table_that_it_skips_at_first() {
+    let mut file = declared(Kind::External, PEOPLE, &without_phone());
+    file.run("ALTER TABLE t ADD mobile; UPDATE t SET mobile = phone; ALTER TABLE t DROP phone");
+    file.settle();
+    lose_outbox(&mut file);
+    file.settle();
+    assert_eq!(file.number("SELECT count(*) FROM sqlite_master WHERE type = 'trigger'"), 0, "phone does not exist");
+    declare(&mut file, &of("t"));
+    assert_eq!(first_row(&mut file), json!({"id": 1, "name": "Ann!", "note": "a"}));
+}
+
+#[test]
+fn first_capture_withholds_a_duplicate_of_an_excluded_column() {
+    const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, name, phone, mobile, created, updated);
+        INSERT INTO t VALUES (1, 'Ann', 'hidden', 'hidden', '2027-01-08 12:00:00', '2027-01-08 12:00:00')";
+    for mut file in each_capture(TABLE, &CaptureOptions { exclude: names(&["phone", "updated"]), ..of("t") }) {
+        assert_eq!(first_row(&mut file), json!({"id": 1, "name": "Ann!", "created": "2027-01-08 12:00:00"}));
+    }
+}
+
+#[test]
 fn triggers_of_a_query_hide_nothing_from_a_new_outbox() {
     let mut file = Kind::External.file(PEOPLE);
     let query = outboxd_capture::declared::QueryDeclaration {

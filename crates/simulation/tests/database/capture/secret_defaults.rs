@@ -52,6 +52,15 @@ fn secret_that_new_options_no_longer_leave_out_is_withheld() {
 }
 
 #[test]
+fn column_that_is_no_longer_excluded_needs_a_backfill() {
+    let excluding = |column| refresh(CaptureOptions { exclude: names(&[column]), ..of("t") });
+    let mut file = TestDb::captured("CREATE TABLE t (id INTEGER PRIMARY KEY, city, phone)", &excluding("city"));
+    file.run("INSERT INTO t VALUES (1, 'Oslo', NULL)");
+    assert!(file.add(&excluding("phone")).unwrap().missed);
+    assert!(!file.add(&excluding("city")).unwrap().missed, "no row has a phone");
+}
+
+#[test]
 fn secret_key_is_refused_until_it_is_included() {
     let mut file =
         file("CREATE TABLE sessions (id TEXT PRIMARY KEY, seen); CREATE TABLE tokens (id INTEGER PRIMARY KEY)");
@@ -65,11 +74,14 @@ fn secret_key_is_refused_until_it_is_included() {
 #[test]
 fn capture_add_withholds_what_the_original_of_a_table_excludes() {
     let mut file = file(
-        "CREATE TABLE users (id INTEGER PRIMARY KEY, phone); CREATE TABLE users_backup (id INTEGER PRIMARY KEY, phone);
-        CREATE TABLE shops (id INTEGER PRIMARY KEY, phone)",
+        "CREATE TABLE users (id INTEGER PRIMARY KEY, name, phone); CREATE TABLE users_old (id INTEGER PRIMARY KEY, phone);
+        CREATE TABLE history (id INTEGER PRIMARY KEY, name, phone, action);
+        CREATE TABLE shops (id INTEGER PRIMARY KEY, phone, street, owner)",
     );
     file.add(&CaptureOptions { exclude: names(&["phone"]), ..of("users") }).unwrap();
-    assert!(file.add(&of("users_backup")).unwrap().detail.contains("phone"));
+    for look_alike in ["users_old", "history"] {
+        assert!(file.add(&of(look_alike)).unwrap().detail.contains("phone"), "{look_alike}");
+    }
     assert_eq!(file.add(&of("shops")).unwrap().detail, "");
 }
 

@@ -126,6 +126,8 @@ impl Simulator {
         let options = TABLES.map(|(table, _)| CaptureOptions {
             table: table.into(),
             exclude: Some(vec![HIDDEN.into()]),
+            // A table with exclusions withholds any other column that a migration adds.
+            include: Some(vec!["extra".into()]),
             ..CaptureOptions::default()
         });
         let declarations = Declarations {
