@@ -6,7 +6,6 @@
 use axum::body::{self, Body};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde_json::Value;
 
 use crate::http::problem::Problem;
 use crate::http::response::json_line;
@@ -22,20 +21,7 @@ pub(super) async fn hide(response: Response) -> Response {
         return Response::from_parts(head, Body::from(bytes));
     }
     let Ok(mut document) = serde_json::from_slice(&bytes) else { return failed() };
-    hide_in(&mut document);
+    quote::hide_in_json(&mut document);
     head.headers.remove(header::CONTENT_LENGTH);
     Response::from_parts(head, Body::from(json_line(&document)))
-}
-
-fn hide_in(value: &mut Value) {
-    match value {
-        Value::String(text) => *text = quote::hide(text).into_owned(),
-        Value::Array(items) => items.iter_mut().for_each(hide_in),
-        Value::Object(members) => {
-            // An id is no reason, whatever it looks like.
-            let others = members.iter_mut().filter(|(name, _)| !name.ends_with("_id"));
-            others.for_each(|(_, member)| hide_in(member));
-        }
-        Value::Null | Value::Bool(_) | Value::Number(_) => {}
-    }
 }

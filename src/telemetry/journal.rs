@@ -14,6 +14,8 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
+use outboxd_event::quote;
+
 /// The path of journald's socket.
 pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
 
@@ -45,7 +47,7 @@ impl<S: Subscriber> Layer<S> for JournalLayer {
     }
 }
 
-/// The message and the fields of a `tracing` event.
+/// The message and the fields of a `tracing` event, with their [quotations](quote) masked.
 #[derive(Default)]
 pub(super) struct EventFields {
     pub(super) message: String,
@@ -54,6 +56,7 @@ pub(super) struct EventFields {
 
 impl Visit for EventFields {
     fn record_str(&mut self, field: &Field, value: &str) {
+        let value = quote::hide(value);
         if field.name() == "message" {
             self.message = value.into()
         } else {

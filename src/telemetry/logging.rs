@@ -10,11 +10,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tracing_subscriber::filter::EnvFilter;
+use tracing_subscriber::fmt::format::DefaultFields;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::Registry;
 use tracing_subscriber::{Layer, reload};
 
 use crate::telemetry::journal::{self, JournalLayer};
+use crate::telemetry::log_mask::{self, Masked};
 use crate::telemetry::log_repeats::RepeatFilter;
 use crate::telemetry::recent_log::RecentLogLayer;
 
@@ -70,7 +72,9 @@ pub(crate) fn init(level: &str, format: LogFormat) -> Result<LogHandle, LogError
     let layer: Box<dyn Layer<_> + Send + Sync> = match format {
         LogFormat::Journald => Box::new(JournalLayer::connect(journal::SOCKET).map_err(LogError::Journal)?),
         LogFormat::Json => Box::new(lines().json().flatten_event(true)),
-        LogFormat::Text | LogFormat::Auto => Box::new(lines().with_ansi(use_color())),
+        LogFormat::Text | LogFormat::Auto => {
+            Box::new(lines().with_ansi(use_color()).fmt_fields(Masked(DefaultFields::new())))
+        }
     };
     let subscriber = Registry::default().with(filter).with(layer).with(RecentLogLayer).with(RepeatFilter);
     tracing::subscriber::set_global_default(subscriber).map_err(|_| LogError::AlreadyInitialized)?;
@@ -147,6 +151,9 @@ impl Write for LineBuffer {
 impl Drop for LineBuffer {
     fn drop(&mut self) {
         static SINK: LossySink = LossySink { stalled: Mutex::new(false), torn: AtomicBool::new(false) };
+        if let Some(masked) = std::str::from_utf8(&self.0).ok().and_then(log_mask::json_line) {
+            self.0 = masked.into_bytes();
+        }
         if let Ok(text) = std::str::from_utf8(&self.0)
             && text.contains(needs_escape)
         {

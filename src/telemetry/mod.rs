@@ -4,6 +4,7 @@ pub(crate) mod attempts;
 pub(crate) mod heartbeat;
 pub(crate) mod humanize;
 mod journal;
+mod log_mask;
 pub(crate) mod log_repeats;
 pub mod logging;
 pub mod metrics;

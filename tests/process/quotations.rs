@@ -58,10 +58,12 @@ fn response_to_an_http_handler_is_private() {
 #[test]
 fn errors_of_sqlite_and_of_a_parser_are_private_if_they_can_have_a_value() {
     const SCHEMA: &str = "CREATE TABLE cards (number TEXT NOT NULL); CREATE TRIGGER known BEFORE INSERT ON cards
-        WHEN new.number IS NOT NULL BEGIN SELECT RAISE(ABORT, 'unknown card ' || new.number); END";
+        WHEN new.number IS NOT NULL BEGIN SELECT RAISE(ABORT, 'unknown card ' || new.number); END;
+        CREATE VIRTUAL TABLE notes USING fts5(body)";
     for (apply, sql, is_private) in [
         ("sql", "INSERT INTO cards VALUES (:data)", true),
         ("sql", "INSERT INTO cards VALUES (json_extract('{}', :data))", true),
+        ("sql", "INSERT INTO cards SELECT body FROM notes WHERE notes MATCH :data || ': x'", true),
         ("assets", "", true),
         ("sql", "INSERT INTO cards VALUES (NULL)", false),
     ] {
@@ -74,6 +76,22 @@ fn errors_of_sqlite_and_of_a_parser_are_private_if_they_can_have_a_value() {
         } else {
             await_log(&node, "NOT NULL constraint failed: cards.number", s(30));
         }
+    }
+}
+
+#[test]
+fn error_of_a_trigger_on_the_outbox_is_masked_in_each_log_format() {
+    const SQL: &str = "CREATE TRIGGER audit BEFORE UPDATE OF status ON outbox_events
+        BEGIN SELECT json_extract('{}', new.payload_json ->> '$.data.card'); END;
+        INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
+        VALUES ('order', 1, 'order.paid', json_object('card', 'card-4242'))";
+    let world = World::new();
+    for format in ["text", "json"] {
+        let mut node = world.node(format);
+        execute(&node, SQL);
+        node.set("log.format", format).start().expect("start");
+        await_log(&node, "bad JSON path: ***", s(30));
+        assert!(!node.log().contains(PRIVATE), "{}", node.log());
     }
 }
 

@@ -15,6 +15,8 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 
+use serde_json::Value;
+
 /// What replaces a quotation.
 pub const MASK: &str = "***";
 
@@ -62,6 +64,20 @@ pub fn hide(text: &str) -> Cow<'_, str> {
     match find(text) {
         Some(start) => format!("{}{MASK}", &text[..start]).into(),
         None => text.into(),
+    }
+}
+
+/// Applies [`hide`] to each string of a document.
+pub fn hide_in_json(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = hide(text).into_owned(),
+        Value::Array(items) => items.iter_mut().for_each(hide_in_json),
+        Value::Object(members) => {
+            // An id is no reason, whatever it looks like.
+            let others = members.iter_mut().filter(|(name, _)| !name.ends_with("_id"));
+            others.for_each(|(_, member)| hide_in_json(member));
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
 }
 

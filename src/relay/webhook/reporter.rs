@@ -12,6 +12,12 @@ use outboxd_relay::webhook::state_machine::WebhookReport;
 use outboxd_relay::webhook::types::{EventLabel, PostResult, ResultClass};
 use outboxd_store::sqlite::error::chain;
 use outboxd_store::suggest;
+use outboxd_store::suggestion::Target;
+
+fn show_command(tenant: Option<&str>, event_id: &str) -> String {
+    let target = tenant.map_or_else(Target::current, Target::for_tenant);
+    suggest!(EventsShow, event_id).render(&target)
+}
 
 pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookReport, now: Millis) {
     let metrics = &context.metrics;
@@ -48,7 +54,7 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
             webhook,
             event_id,
             reason = sanitize_reason(&result.summary()),
-            see = suggest!(EventsShow, &event_id).to_string(),
+            see = show_command(tenant, &event_id),
             "the webhook rejected an event; it is retried, and the later events of its aggregate wait"
         ),
         WebhookReport::EventFailed { seq, event_id, result } => {
@@ -58,7 +64,7 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
                 seq,
                 event_id,
                 reason = sanitize_reason(&result.summary()),
-                see = suggest!(EventsShow, &event_id).to_string(),
+                see = show_command(tenant, &event_id),
                 "event failed at a webhook"
             );
             let reason = sanitize_reason(&result.describe());

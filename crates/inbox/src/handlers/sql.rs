@@ -17,6 +17,7 @@ use crate::handlers::{Handler, HandlerContext, HandlerError, with_advice};
 use crate::types::{Disposition, HandlerAction, InboxSettings};
 pub use mismatch::SqlProblemKind;
 use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::quote;
 use outboxd_store::schema;
 use outboxd_store::sqlite::error::{Step, StoreError, chain};
 use outboxd_store::sqlite::event_parameters::{parameter_problem, parameter_value};
@@ -308,6 +309,10 @@ fn explain(conn: &Connection, statement: &Statement, cause: rusqlite::Error) -> 
         "if the events of related rows can arrive in any order, set foreign_keys = false in the handler";
     if let Some(reason) = mismatch::cannot_prepare(conn, &statement.sql, &cause) {
         return HandlerError::Blocked(with_advice(&reason));
+    }
+    // The statement fits the schema, so the name comes from a value, as in the query of a full-text search.
+    if let Some(message) = mismatch::logic_error(&cause).filter(|message| message.starts_with("no such column")) {
+        return HandlerError::Failed(quote::failure("the handler", message));
     }
     let is_foreign_key = cause.sqlite_extended_error_code() == Some(rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY);
     match StoreError::classify("run the SQL of a handler", cause).into() {
