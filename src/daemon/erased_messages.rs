@@ -16,6 +16,7 @@ use crate::database::writer::JobKind;
 use crate::nats::JetStream;
 use crate::ports::{EraserError, FoundMessages, MessageSearch, StreamEraser};
 use crate::telemetry::shared_status::{ReturnedMessages, SharedDatabaseStatus};
+use outboxd_admin::erase::deletions::RestoredDeletion;
 use outboxd_admin::erase::stream::{self, ERASURE_CHECK, ErasureCheck, Erasures};
 use outboxd_admin::erase::{AggregateName, Publications};
 use outboxd_store::outbox::submit::SubjectRule;
@@ -37,6 +38,8 @@ enum CheckError {
     Database(#[from] StoreError),
     #[error(transparent)]
     Stream(#[from] EraserError),
+    #[error("the deletion of an erased row has yet to be published")]
+    PendingDeletion,
 }
 
 /// The progress of a database's checks. A tenant keeps this while its file is closed. Clones share it.
@@ -150,7 +153,8 @@ impl ErasureKeeper {
             match Box::pin(self.check()).await {
                 Ok(()) => self.memory.on_success(generation),
                 Err(error) => {
-                    if self.memory.on_failure(generation, started.elapsed()) {
+                    let is_first = self.memory.on_failure(generation, started.elapsed());
+                    if is_first && !matches!(error, CheckError::PendingDeletion) {
                         let tenant = self.context.shared_status.tenant();
                         let error = chain(&error);
                         tracing::warn!(
@@ -175,10 +179,10 @@ impl ErasureKeeper {
             return Ok(());
         }
         let safe_before = recorded.as_ref().and_then(ErasureCheck::safe_before);
-        let earlier = recorded.as_ref().and_then(|check| check.witness.as_ref());
-        let (newest, has_witness) = self.broker.read_witness(earlier.filter(|_| safe_before.is_some())).await?;
+        let earlier = recorded.as_ref().and_then(|check| check.sentinel.as_ref());
+        let (newest, has_sentinel) = self.broker.read_sentinel(earlier.filter(|_| safe_before.is_some())).await?;
         if let Some(before) = safe_before
-            && has_witness
+            && has_sentinel
         {
             erasures.skip_before(before);
         }
@@ -216,8 +220,14 @@ impl ErasureKeeper {
         let DatabaseContext { writer, clock, shared_status, .. } = &self.context;
         let now = clock.now();
         writer.write(JobKind::Erase, move |tx| stream::begin_repetition(tx, now)).await?;
+        let mut is_complete = true;
         for (aggregate, message) in std::mem::take(&mut found.last_deletions) {
-            writer.write(JobKind::Erase, move |tx| stream::keep_deletion(tx, &aggregate, &message)).await?;
+            let stream_seq = message.stream_seq;
+            let keep = move |tx: &Transaction<'_>| stream::keep_deletion(tx, &aggregate, &message);
+            if writer.write(JobKind::Erase, keep).await? == RestoredDeletion::KeepForNow {
+                found.messages.remove(&stream_seq);
+                is_complete = false;
+            }
         }
         let name = found.stream.clone();
         let named = found.aggregates.iter().take(NAMED_AGGREGATES).cloned();
@@ -232,6 +242,10 @@ impl ErasureKeeper {
             let record = move |tx: &Transaction<'_>| stream::record_repetition(tx, &name, messages);
             writer.write(JobKind::Erase, record).await?;
         }
-        deleted.error.map_or(Ok(()), |error| Err(error.into()))
+        match deleted.error {
+            Some(error) => Err(error.into()),
+            None if is_complete => Ok(()),
+            None => Err(CheckError::PendingDeletion),
+        }
     }
 }

@@ -20,7 +20,7 @@ use crate::nats::read::{StreamEntry, StreamReader};
 use crate::ports::{DeletedMessages, EraserError, FoundMessages, MessageSearch, StreamEraser};
 use outboxd_admin::erase::deletions;
 use outboxd_admin::erase::related::{References, RelatedRows};
-use outboxd_admin::erase::stream::Witness;
+use outboxd_admin::erase::stream::Sentinel;
 use outboxd_event::headers::percent_decode;
 use outboxd_event::inbound::identity::{EventBody, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
@@ -100,12 +100,15 @@ impl JetStream {
     }
 
     /// Returns the newest message of the relay's stream, and whether the stream still has an `earlier` one.
-    pub(crate) async fn read_witness(&self, earlier: Option<&Witness>) -> Result<(Option<Witness>, bool), EraserError> {
+    pub(crate) async fn read_sentinel(
+        &self,
+        earlier: Option<&Sentinel>,
+    ) -> Result<(Option<Sentinel>, bool), EraserError> {
         let context = self.read_context().await.ok_or_else(|| request_failure(StreamReadError::disconnected()))?;
         let reader = StreamReader::open(context).await.map_err(request_failure)?;
         let info = &reader.info;
-        let witness = |stream_seq, stored_at| Witness { stream_created: info.created.clone(), stream_seq, stored_at };
-        let newest = time::parse(&info.state.last_ts).map(|stored_at| witness(info.state.last_seq, stored_at));
+        let sentinel = |stream_seq, stored_at| Sentinel { stream_created: info.created.clone(), stream_seq, stored_at };
+        let newest = time::parse(&info.state.last_ts).map(|stored_at| sentinel(info.state.last_seq, stored_at));
         let newest = newest.filter(|_| info.state.messages > 0);
         let Some(earlier) = earlier else { return Ok((newest, false)) };
         if newest.as_ref() == Some(earlier) {
@@ -113,7 +116,7 @@ impl JetStream {
         }
         // A message that cannot be read proves nothing.
         let entry = reader.first(earlier.stream_seq, ">").await.ok().flatten();
-        let found = entry.map(|entry| witness(entry.message.stream_seq, entry.message.stored_at / 1_000_000));
+        let found = entry.map(|entry| sentinel(entry.message.stream_seq, entry.message.stored_at / 1_000_000));
         Ok((newest, found.as_ref() == Some(earlier)))
     }
 }

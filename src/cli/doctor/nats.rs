@@ -334,7 +334,7 @@ fn check_duplicate_source(database: &Path, source: &str, newest: Vec<(u64, Strin
                 unknown[0]
             ),
             "give a cloned machine its own source with source = \"NAME\" in its config.toml; after restoring a \
-             backup, this is expected until the daemon has run",
+             backup, this is expected until the daemon has run, and while the stream has erased messages again",
         ),
         Err(error) => Finding::fail(NAME, chain(&error), suggest!(DbCheck).to_string()),
     }

@@ -49,9 +49,9 @@ fn erased_messages_leave_a_restored_stream_and_later_events_of_the_id_stay() {
 }
 
 #[test]
-fn old_erasure_is_repeated_if_another_message_has_the_sequence_of_the_witness() {
-    const WITNESS: &str =
-        "SELECT coalesce(value ->> '$.witness.stream_seq', 0) FROM outboxd_meta WHERE key = 'erasure_check'";
+fn old_erasure_is_repeated_if_another_message_has_the_sequence_of_the_sentinel() {
+    const SENTINEL: &str =
+        "SELECT coalesce(value ->> '$.sentinel.stream_seq', 0) FROM outboxd_meta WHERE key = 'erasure_check'";
     let mut world = World::new();
     let mut node = world.node("shop");
     publish(&mut node, &["p1"]);
@@ -62,7 +62,7 @@ fn old_erasure_is_repeated_if_another_message_has_the_sequence_of_the_witness() 
     node.stop(s(20)).expect("stopped");
     execute(&node, "UPDATE outboxd_audit SET at = datetime('now', '-30 days'); DELETE FROM outbox_events");
     node.start().expect("daemon starts");
-    await_i64(&node.database(), WITNESS, 2..=2, s(60));
+    await_i64(&node.database(), SENTINEL, 2..=2, s(60));
     node.stop(s(20)).expect("stopped");
     restore_store(&mut world);
     publish(&mut world.node("other"), &["p1", "p1"]);
@@ -95,6 +95,31 @@ fn deletion_stays_in_a_restored_stream_with_only_its_key() {
             messages.iter().map(|message| data(&message.payload)).collect::<Value>()
         });
     }
+}
+
+#[test]
+fn deletion_does_not_follow_a_new_row_with_its_id() {
+    let mut world = World::new();
+    let mut node = world.node("shop");
+    execute(&node, "CREATE TABLE people (id TEXT PRIMARY KEY, note TEXT)");
+    try_run(&node, "capture add people").ok().expect("captured");
+    execute(&node, &format!("INSERT INTO people VALUES ('p1', '{MARK}'); DELETE FROM people"));
+    node.start().expect("daemon starts");
+    await_published(&node, 2, s(30));
+    back_up_store(&mut world);
+    assert_eq!(erase(&node, "").0, 0);
+    execute(&node, "INSERT INTO people VALUES ('p1', 'new')");
+    await_published(&node, 2, s(60));
+    node.stop(s(20)).expect("stopped");
+    restore_store(&mut world);
+    node.start().expect("daemon starts");
+    eventually("only events without erased data", s(60), || {
+        let messages = world.client().messages("EVENTS").expect("read stream");
+        let bodies = Vec::from_iter(messages.iter().map(|message| String::from_utf8_lossy(&message.payload)));
+        let is_done = !bodies.concat().contains(MARK) && bodies.last().is_some_and(|last| last.contains("\"new\""));
+        if is_done { Ok(()) } else { Err(bodies.concat()) }
+    });
+    eventually("nothing to repair", s(60), || try_run(&node, "verify").ok());
 }
 
 #[test]

@@ -176,21 +176,47 @@ pub(super) fn read_back(tx: &Transaction<'_>, envelope: &str) -> Result<bool> {
     Ok(true)
 }
 
+/// What may happen to a restored message that has a row's whole deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoredDeletion {
+    Delete,
+    /// The reduced deletion is pending. Its lookup may take the message for the event, which would then be lost with
+    /// the message.
+    KeepForNow,
+}
+
 /// Has a deletion published again with only its key, if `message` is the stream's only record of the deletion.
-pub(super) fn replace_message(tx: &Transaction<'_>, aggregate: &AggregateKey, message: &InboundMessage) -> Result<()> {
-    const IS_ACKED_AT: &str = "SELECT 1 FROM outbox_events WHERE seq = ?1 AND stream_seq = ?2";
+pub(super) fn replace_message(
+    tx: &Transaction<'_>,
+    aggregate: &AggregateKey,
+    message: &InboundMessage,
+) -> Result<RestoredDeletion> {
+    const REDUCED: &str = concat!(
+        "SELECT seq, status = 'pending' FROM outbox_events
+        WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND (status = 'pending' OR stream_seq = ?3) AND ",
+        is_reduced!()
+    );
     if is_reduced_message(message) {
-        return Ok(());
+        return Ok(RestoredDeletion::Delete);
     }
     if let Some(LastMessage::ReadBack(envelope)) = LastMessage::read(tx, aggregate, message)? {
-        return read_back(tx, &envelope).map(drop);
+        read_back(tx, &envelope)?;
+        return Ok(RestoredDeletion::Delete);
     }
-    // A refill takes any message with the event's ID for the event.
-    let Some(deletion) = Deletion::find(tx, aggregate)?.filter(|deletion| deletion.is_reduced) else { return Ok(()) };
-    if tx.exists(IS_ACKED_AT, (deletion.seq, message.stream_seq.cast_signed())).step(ERASE)? {
-        replay::publish_anew(tx, deletion.seq)?;
+    let [kind, id] = StoredText::aggregate(tx, &aggregate.kind, &aggregate.id).step(FIND)?;
+    let values = (kind, id, message.stream_seq.cast_signed());
+    let reduced: Option<(Seq, bool)> = tx.fetch_optional(REDUCED, values, |row| row.try_into()).step(FIND)?;
+    let Some((seq, is_pending)) = reduced else { return Ok(RestoredDeletion::Delete) };
+    if is_pending {
+        return Ok(RestoredDeletion::KeepForNow);
     }
-    Ok(())
+    if Deletion::find(tx, aggregate)?.is_some_and(|last| last.seq == seq) {
+        replay::publish_anew(tx, seq)?;
+    } else {
+        // A new row has the id. The deletion must not follow that row's events, now or after `verify --repair`.
+        tx.execute("DELETE FROM outbox_events WHERE seq = ?1", [seq]).step(ERASE)?;
+    }
+    Ok(RestoredDeletion::Delete)
 }
 
 /// Counts the reduced deletions that the stream has yet to get.

@@ -1,7 +1,7 @@
 //! Says which erased messages a restored stream may have again, and how to recognize them.
 //!
 //! The audit log lists the erasures. A search for all of them on every connection would grow with that history, so a
-//! search that finds nothing records the stream's newest message as a [`Witness`]. A stream that still has the witness
+//! search that finds nothing records the stream's newest message as a [`Sentinel`]. A stream that still has the sentinel
 //! does not come from an earlier backup, and needs a search only for the later erasures.
 
 use std::collections::BTreeMap;
@@ -10,6 +10,7 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use super::audit_log::{ErasureRecord, UNFINISHED, VERB};
+use super::deletions::RestoredDeletion;
 use super::{AggregateName, Aggregates, FIND, deletions};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::stored_event::StoredEvent;
@@ -27,7 +28,7 @@ const CLOCK_MARGIN: Millis = 86_400_000;
 
 /// A message of any source, which no backup from before its time has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Witness {
+pub struct Sentinel {
     pub stream_created: String,
     pub stream_seq: u64,
     /// On the server's clock.
@@ -38,16 +39,16 @@ pub struct Witness {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ErasureCheck {
-    pub witness: Option<Witness>,
+    pub sentinel: Option<Sentinel>,
     /// When the daemon last had to delete messages again.
     repeated_at: Option<Millis>,
 }
 
 impl ErasureCheck {
-    /// Returns the time before which no erasure can have been undone, in a stream that has the witness.
+    /// Returns the time before which no erasure can have been undone, in a stream that has the sentinel.
     pub fn safe_before(&self) -> Option<Millis> {
-        let before = self.witness.as_ref()?.stored_at - CLOCK_MARGIN;
-        // A backup from before that deletion could have both the witness and the messages.
+        let before = self.sentinel.as_ref()?.stored_at - CLOCK_MARGIN;
+        // A backup from before that deletion could have both the sentinel and the messages.
         self.repeated_at.is_none_or(|at| at < before).then_some(before)
     }
 }
@@ -126,9 +127,9 @@ pub fn needs_checks(conn: &Connection) -> Result<bool> {
 }
 
 /// Records a search that has found nothing. `newest` must have been read before the search.
-pub fn record_absence(tx: &Transaction<'_>, newest: Option<Witness>) -> Result<()> {
+pub fn record_absence(tx: &Transaction<'_>, newest: Option<Sentinel>) -> Result<()> {
     let check = ERASURE_CHECK.get(tx)?.unwrap_or_default();
-    ERASURE_CHECK.set(tx, &ErasureCheck { witness: newest, ..check })
+    ERASURE_CHECK.set(tx, &ErasureCheck { sentinel: newest, ..check })
 }
 
 /// Ends the checks, unless the audit log has a finished erasure.
@@ -138,11 +139,15 @@ pub fn end_checks(tx: &Transaction<'_>) -> Result<()> {
 
 /// Must be committed before the messages are deleted again.
 pub fn begin_repetition(tx: &Transaction<'_>, now: Millis) -> Result<()> {
-    ERASURE_CHECK.set(tx, &ErasureCheck { witness: None, repeated_at: Some(now) })
+    ERASURE_CHECK.set(tx, &ErasureCheck { sentinel: None, repeated_at: Some(now) })
 }
 
 /// Keeps the deletion of a captured row from leaving the stream with `message`, the last of the row's erased messages.
-pub fn keep_deletion(tx: &Transaction<'_>, aggregate: &AggregateKey, message: &InboundMessage) -> Result<()> {
+pub fn keep_deletion(
+    tx: &Transaction<'_>,
+    aggregate: &AggregateKey,
+    message: &InboundMessage,
+) -> Result<RestoredDeletion> {
     deletions::replace_message(tx, aggregate, message)
 }
 
@@ -200,11 +205,11 @@ mod tests {
     }
 
     #[test]
-    fn witness_spares_the_search_only_for_erasures_and_repetitions_long_before_it() {
+    fn sentinel_spares_the_search_only_for_erasures_and_repetitions_long_before_it() {
         let is_searched = |stored_at, repeated_at| {
-            let witness = Some(Witness { stream_created: String::new(), stream_seq: 1, stored_at });
+            let sentinel = Some(Sentinel { stream_created: String::new(), stream_seq: 1, stored_at });
             let mut erasures = erasures(&[(VERB, WITH_SCOPE)]);
-            if let Some(before) = (ErasureCheck { witness, repeated_at }).safe_before() {
+            if let Some(before) = (ErasureCheck { sentinel, repeated_at }).safe_before() {
                 erasures.skip_before(before);
             }
             !erasures.is_empty()
