@@ -151,7 +151,7 @@ def capture_add(executable):
     with connect("gitea.db") as connection:
         connection.executescript(outboxd.cli("db", "schema"))
     outboxd.daemon.start()
-    outboxd.capture_all()
+    outboxd.capture_all(SECRET_KEYS)
     outboxd.assert_replicated()
     outboxd.cli("pause")
     eventually(lambda: assert_retention_started(outboxd))

@@ -27,7 +27,7 @@ PASSWORD = "correct-horse-1"
 HOME_PAGE = 3
 # The search index: an FTS5 table and its shadow tables.
 SEARCH_INDEX = [f"wagtailsearch_indexentry_fts{end}" for end in ["", "_config", "_content", "_data", "_docsize", "_idx"]]
-# A declared capture also skips the sessions, whose key is a secret.
+# The sessions are skipped too, because their key is a secret.
 SKIPPED = [*SEARCH_INDEX, "django_session"]
 
 
@@ -118,7 +118,7 @@ def capture_add(old_programs, new_programs, upgrade):
     outboxd = InlineOutbox(DATABASE)
     assert "transaction_mode" in outboxd.cli("db", "init")
     outboxd.daemon.start()
-    outboxd.capture_all(SEARCH_INDEX)
+    outboxd.capture_all(SKIPPED)
     lock_errors = [old.count_lock_errors("captured")]
     outboxd.assert_replicated()
 
@@ -137,7 +137,7 @@ def capture_add(old_programs, new_programs, upgrade):
     assert "wagtailsearch_query" in dropped
     for table in dropped:
         outboxd.cli("capture", "remove", table)
-    outboxd.capture_all(SEARCH_INDEX)
+    outboxd.capture_all(SKIPPED)
     new.start()
     assert "Größe alone-0" in new.get("/search/?query=alone-0")
     new.server.stop()
