@@ -9,6 +9,9 @@ use super::values::{HASH_SCHEMES, MIN_ENCODED_BYTES};
 /// The schemes whose digest follows at once. Any other scheme is followed by a cost or a salt.
 const WITHOUT_FIELDS: &[&str] = &["$H$", "$P$", "$S$"];
 
+/// The passwords of the examples in manuals.
+const EXAMPLE_PASSWORDS: &[&str] = &["changeme", "example", "letmein", "mypassword", "mysecretpassword", "secret"];
+
 /// Matches the whole form of a hash, so that a text which only mentions a scheme does not match. Some JSON encoders put
 /// a backslash before a slash.
 static HASH: LazyLock<Regex> = LazyLock::new(|| {
@@ -23,8 +26,9 @@ static HASH: LazyLock<Regex> = LazyLock::new(|| {
 
 /// Captures the password in `scheme://user:password@host`, or a URL's parameter such as `password`.
 static URL_PASSWORD: LazyLock<Regex> = LazyLock::new(|| {
-    const USER_INFO: &str = r#"[^\s/:"\\?#]*:([^\s/@"\\?#]+)@[[:alnum:]\[]"#;
-    const PARAMETER: &str = r#"[^\s"]*(?:[?&;]|\\u0026)(?i:password|access_token|client_secret)=([^\s&;"\\#]+)"#;
+    const USER_INFO: &str = r#"(?<user>[^\s/:"\\?#]*):(?<password>[^\s/@"\\?#]+)@[[:alnum:]\[]"#;
+    const PARAMETER: &str =
+        r#"[^\s"]*(?:[?&;]|\\u0026)(?i:password|access_token|client_secret)=(?<parameter>[^\s&;"\\#]+)"#;
     compile(&format!(r":\\*/\\*/(?:{USER_INFO}|{PARAMETER})"))
 });
 
@@ -52,8 +56,16 @@ pub(super) fn has_url_with_password(text: &[u8]) -> bool {
     if memchr::memchr2(b'@', b'=', text).is_none() || !URL_PASSWORD.is_match(text) {
         return false;
     }
-    let mut passwords = URL_PASSWORD.captures_iter(text).filter_map(|url| url.get(1).or(url.get(2)));
-    passwords.any(|password| !is_placeholder(password.as_bytes()) && !PORT_IN_LIST.is_match(password.as_bytes()))
+    // A setting that has only the URL, or JSON, is used as it is, however weak its password.
+    let is_prose = !matches!(text.first(), Some(b'{' | b'[')) && text.trim_ascii().contains(&b' ');
+    URL_PASSWORD.captures_iter(text).any(|url| {
+        let Some(password) = url.name("password").or(url.name("parameter")) else { return false };
+        let password = password.as_bytes();
+        let repeats_user = url.name("user").is_some_and(|user| user.as_bytes() == password);
+        let is_example = repeats_user || EXAMPLE_PASSWORDS.iter().any(|example| example.as_bytes() == password);
+        let is_harmless = is_prose && is_example || is_placeholder(password) || PORT_IN_LIST.is_match(password);
+        !is_harmless
+    })
 }
 
 /// Returns whether a text stands in for a secret, as `****`, `${DB_PASSWORD}` and the `string` of a schema do, or is
@@ -95,6 +107,8 @@ mod tests {
     fn password_of_a_url_is_found_unless_it_is_a_placeholder() {
         for text in [
             "ftp://a:b@c",
+            "amqp://guest:guest@queue",
+            r#"{"url": "mysql://ann:letmein@db"}"#,
             "redis://:Rb83mz40@cache:6379/0",
             "smtp://ann@example.com:Rb83mz40@[::1]",
             r#"{"feed":"https:\/\/ann:Rb83%21@example.com\/a"}"#,
@@ -110,6 +124,7 @@ mod tests {
             "https://example.com:8443?to=ann@example.com",
             "http://example.com:8080,ann@example.com",
             "mailto:ann@example.com",
+            "For example, use postgres://johndoe:letmein@localhost/trac or postgres://postgres:postgres@db",
             "postgres://USER:PASSWORD@HOST/db",
             "postgres://shop:${DB_PASSWORD}@db",
             "mongodb+srv://ann:<db_password>@cluster",
