@@ -162,6 +162,12 @@ impl TableObjects {
         self.renamed_columns().into_iter().filter(|names| !is_logged(names)).map(|(_, latest)| latest).collect()
     }
 
+    /// Returns the name that the table had when it got its triggers.
+    pub(crate) fn original_name(&self) -> Option<&str> {
+        let prefix = triggers::name("insert", "");
+        self.ours().find_map(|(name, _)| name.strip_prefix(&prefix))
+    }
+
     /// Returns whether the triggers write log rows of this layout.
     pub(crate) fn has_layout(&self, layout: &Layout) -> bool {
         let op = format!("SELECT {},", layout.op(Entry::Deleted));

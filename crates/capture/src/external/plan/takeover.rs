@@ -44,7 +44,8 @@ impl Planner<'_> {
         }
         let objects = self.schema.of(name);
         let left_out = objects.unlogged_columns();
-        if left_out.is_empty() || self.logs_only_key(name)? {
+        let is_own = || self.state.layouts.values().any(|layout| objects.has_layout(layout));
+        if left_out.is_empty() || is_own() || self.logs_only_key(name)? {
             return Ok(self.state.survey.as_ref().and_then(|survey| survey.earlier_columns.get(name)).cloned());
         }
         let all = objects.renamed_columns().into_iter().map(|(_, latest)| latest).collect();
@@ -53,7 +54,11 @@ impl Planner<'_> {
 
     /// The triggers of a table that only queries read log no values, whatever is hidden.
     fn logs_only_key(&self, name: &str) -> Result<bool> {
-        let plan = table::split_rejection(table::plan_for_key(self.conn, name, sample_triggers))?;
-        Ok(plan.is_ok_and(|plan| self.schema.of(name).has_layout(&Layout::of(&plan, false))))
+        let objects = self.schema.of(name);
+        let Ok(mut plan) = table::split_rejection(table::plan_for_key(self.conn, name, sample_triggers))? else {
+            return Ok(false);
+        };
+        plan.table = objects.original_name().unwrap_or(name).into();
+        Ok(objects.has_layout(&Layout::of(&plan, false)))
     }
 }

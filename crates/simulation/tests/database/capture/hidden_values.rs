@@ -193,7 +193,11 @@ fn triggers_of_a_query_hide_nothing_from_a_new_outbox() {
     };
     file.reconfigure(|settings| settings.declarations.queries.push(query));
     file.settle();
-    file.reconfigure(|settings| settings.declarations.tables.push("t".into()));
+    file.run("ALTER TABLE t RENAME TO people");
+    file.reconfigure(|settings| {
+        settings.declarations.queries[0].sql = "SELECT id, name FROM people".into();
+        settings.declarations.tables.push("people".into());
+    });
     lose_outbox(&mut file);
     file.settle();
     assert_eq!(Vec::from_iter(file.list().iter().map(|capture| capture.withheld.len())), [0, 0]);
