@@ -157,7 +157,7 @@ fn an_excluded_column_stays_out_of_the_events_wherever_a_migration_moves_it() {
 #[test]
 fn replacing_the_exclusions_names_the_columns_that_it_publishes() {
     let done = excluding_salary().add(&CaptureOptions { exclude: names(&["fax"]), refresh: true, ..of("t") }).unwrap();
-    assert_eq!(done.detail, "newly published: salary");
+    assert!(done.missed && done.detail.ends_with("capture backfill t`; newly published: salary"), "{done:?}");
 }
 
 #[test]

@@ -66,13 +66,15 @@ fn check(seed: u64) -> usize {
     let mut files = KINDS.map(|kind| kind.file_in(journal_mode, &random.schema()));
     let mut skipping = Vec::new();
     for (index, table) in random.tables().iter().enumerate() {
-        let options = CaptureOptions {
+        let mut options = CaptureOptions {
             aggregate_type: (random.below(2) == 0).then(|| format!("type{index}")),
             image: Some(IMAGES[random.below(IMAGES.len())]),
             skip_unchanged: Some(random.below(3) == 0),
             exclude: (random.below(3) == 0).then(|| vec!["w".into()]),
             ..of(table)
         };
+        // The tables look alike, so `capture add` would withhold a column that another table excludes.
+        options.include = options.exclude.is_none().then(|| vec!["w".into()]);
         println!("{options:?}");
         if options.skip_unchanged == Some(true) {
             skipping.push(Value::from(table.to_string()));
