@@ -102,14 +102,14 @@ impl ErasureMemory {
 }
 
 /// The task of one open database.
-pub(super) struct ErasureKeeper {
+pub(super) struct ErasureChecker {
     broker: Arc<JetStream>,
     context: DatabaseContext,
     subjects: Arc<SubjectRule>,
     memory: ErasureMemory,
 }
 
-impl ErasureKeeper {
+impl ErasureChecker {
     pub(super) fn new(
         broker: Arc<JetStream>,
         context: DatabaseContext,

@@ -13,7 +13,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use super::erased_messages::{ErasureKeeper, ErasureMemory};
+use super::erased_messages::{ErasureChecker, ErasureMemory};
 use super::restore_check::RestoreCheck;
 use crate::config::Config;
 use crate::database::DatabaseContext;
@@ -102,7 +102,7 @@ impl GatedBroker {
         let gate = Gate::new(settings, findings::clocks(&*context.clock));
         let (orders, received) = mpsc::unbounded_channel();
         let jobs = JobRunner::new(broker.clone(), context.clone(), RestoreCheck::new(config, source), may_publish);
-        let keeper = ErasureKeeper::new(broker.clone(), context.clone(), config, source, link.erasures.clone());
+        let checker = ErasureChecker::new(broker.clone(), context.clone(), config, source, link.erasures.clone());
         let (checked, checked_connection) = watch::channel(None);
         let this = Self(Arc::new(Shared {
             broker,
@@ -120,7 +120,7 @@ impl GatedBroker {
             tokio::select! {
                 biased;
                 () = gate.run(jobs, received) => {}
-                () = keeper.run(checked_connection) => {}
+                () = checker.run(checked_connection) => {}
             }
         };
         (this, Box::pin(task))

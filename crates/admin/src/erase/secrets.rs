@@ -1,4 +1,4 @@
-//! Removes secrets from the events of declared inline captures, between the relay's read and its first attempt.
+//! Removes secrets from the events of inline captures, between the relay's read and its first attempt.
 //!
 //! Every publisher and every webhook passes the events that it reads through [`FlaggedEvents::find`], and sends only the
 //! payloads that result. No destination therefore has an event that is changed here, even if a lease covers the event.

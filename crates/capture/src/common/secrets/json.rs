@@ -173,7 +173,7 @@ fn is_label(name: &str, text: &str) -> bool {
         return false;
     }
     let name_words = words(name);
-    let is_telling = |part: &&str| {
+    let is_label_word = |part: &&str| {
         let word = part.to_lowercase();
         let is_foreign = word.contains(|c: char| c.is_alphabetic() && !c.is_ascii());
         is_foreign || name_words.contains(&word) || TRANSLATIONS.contains(&word.as_str())
@@ -182,7 +182,7 @@ fn is_label(name: &str, text: &str) -> bool {
     // A person chooses a password, but no token or key is a capitalized word.
     let is_generated = name_words.last().is_some_and(|last| last == "token" || last == "key");
     let is_word = text.strip_prefix(char::is_uppercase).is_some_and(|rest| rest.chars().all(char::is_lowercase));
-    is_sentence || is_generated && is_word || parts.iter().any(is_telling)
+    is_sentence || is_generated && is_word || parts.iter().any(is_label_word)
 }
 
 #[cfg(test)]
