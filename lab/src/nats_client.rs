@@ -99,6 +99,13 @@ impl Client {
                     let message = message.map_err(|e| LabError::failed(format!("cannot read the stream: {e}")))?;
                     all.push(to_stored_message(&message)?);
                 }
+                if all.len() == before {
+                    // An erasure or a limit may have deleted messages since they were counted.
+                    let state = reader.get_info().await.map_err(cannot("inspect the consumer"))?;
+                    if state.num_pending == 0 && state.delivered.consumer_sequence == all.len() as u64 {
+                        break;
+                    }
+                }
                 ensure(all.len() > before, || {
                     format!("only {before} of the stream's {expected} messages could be read")
                 })?;
