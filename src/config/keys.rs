@@ -717,8 +717,8 @@ keys! {
         tables: Vec<String>, TABLE_PATTERNS, "[]", Hot,
             "The tables to capture, including matching tables that are created later. In a pattern, * matches any \
              text. Not every secret is detected, so name the tables and their columns for a receiver that must not see \
-             everything. Taking a table out of the list removes its triggers. Captures made with `outboxd capture add` \
-             are left alone.";
+             everything. Taking a table out of the list removes its triggers. In the inline setup, an empty list removes \
+             nothing, and captures made with `outboxd capture add` are left alone.";
         skip_tables: Vec<String>, TABLE_PATTERNS, "[]", Hot,
             "Tables that are not captured although `tables` matches them.";
         backfill: bool, Bool, "false", Hot,
@@ -728,8 +728,8 @@ keys! {
             "Update a capture's triggers when a migration changes or rebuilds its table. If false, the difference is \
              only reported. An external capture is always updated.";
         verify: bool, Bool, "true", Hot,
-            "While the application writes to capture.database, periodically compare its tables with their events, to \
-             find changes that fired no trigger. If false, the tables are compared only after a migration, a restore \
+            "While the application writes, periodically compare the captured tables with their events, to find changes \
+             that fired no trigger. If false, the tables are compared only after a migration, a restore \
              or `outboxd maintenance`.";
         + table: Vec<CaptureTable>;
         + query: Vec<CaptureQuery>;

@@ -27,6 +27,7 @@ use outboxd_admin::erase::{
 use outboxd_capture as capture;
 use outboxd_capture::external::erase::emitted_rows::EmittedRows;
 use outboxd_capture::external::erase::logged_rows::LoggedRows;
+use outboxd_capture::inline::reconcile::{self, Uncommitted};
 use outboxd_event::Seq;
 use outboxd_store::outbox::generation;
 use outboxd_store::outbox::submit::SubjectRule;
@@ -359,7 +360,14 @@ impl<F: EraseFrontEnd> Run<'_, F> {
             self.publishing.map(|publishing| ErasureScope { source: publishing.subjects.source.clone(), last_seq });
         let begin =
             |aggregates| EraseStep::Begin { aggregates, reason: reason.clone(), force: *force, scope: scope.clone() };
-        self.series(&self.order.names(), AGGREGATES_PER_REQUEST, begin).await.map(drop)
+        self.series(&self.order.names(), AGGREGATES_PER_REQUEST, begin).await?;
+        // The baseline needs the events that are about to be erased, and must know the erasure if a restore loses it.
+        if let Err(error) =
+            self.front.read(|conn| Ok(reconcile::catch_up(conn, None).and_then(Uncommitted::commit))).await?
+        {
+            self.report.fail(Failure::Baseline(chain(&error)));
+        }
+        Ok(())
     }
 
     /// Runs before any event is erased, because a second attempt finds these rows only by their events.

@@ -43,6 +43,11 @@ pub(super) trait Reconfigurable {
     async fn webhook_counts(&self, _now: Millis) -> Option<Vec<WebhookCounts>> {
         None
     }
+
+    /// Names the captures that go on although `config` declares none, if they can be read in one place.
+    async fn describe_undeclared_captures(&self, _config: &Config) -> Option<String> {
+        None
+    }
 }
 
 impl Reconfigurable for Database {
@@ -65,6 +70,10 @@ impl Reconfigurable for Database {
 
     async fn webhook_counts(&self, now: Millis) -> Option<Vec<WebhookCounts>> {
         self.store.read(move |conn| WebhookCounts::read_all(conn, now)).await.ok()
+    }
+
+    async fn describe_undeclared_captures(&self, config: &Config) -> Option<String> {
+        super::capture::declared::describe_undeclared(&self.store, &config.capture.inline_declarations()).await
     }
 }
 
@@ -98,6 +107,9 @@ impl<D: Reconfigurable> Daemon<D> {
         };
         if result == ReloadOutcome::Ok {
             warnings.extend(self.broker.describe_differences(&plan.changed));
+            if plan.affects("capture.") {
+                warnings.extend(self.database.describe_undeclared_captures(&self.loaded.config).await);
+            }
         }
         let mut reloaded = ReloadResult {
             result,

@@ -17,6 +17,7 @@ use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::reverse_scan::ReverseScan;
 use outboxd_capture as capture;
 use outboxd_capture::external::restore::restored;
+use outboxd_capture::inline::reconcile::requests;
 use outboxd_core::maintenance::direct;
 use outboxd_event::jetstream::stored_event::StoredEventPage;
 use outboxd_event::jetstream::subject::{SubjectTemplate, encode_token};
@@ -162,7 +163,10 @@ fn begin(
         None => Vec::new(),
     };
     let mut reconciliation = Reconciliation::begin(conn, epoch)?;
-    reconciliation.on_lost = restored::doubt_published;
+    reconciliation.on_lost = |tx, event| {
+        restored::doubt_published(tx, &event.key)?;
+        requests::note_lost_event(tx, event)
+    };
     Ok((reconciliation, filters))
 }
 

@@ -21,6 +21,7 @@ use futures_util::FutureExt;
 
 use crate::control::ControlMsg;
 use crate::daemon::{Daemon, reload};
+use crate::database::baseline;
 use crate::database::pool::Store;
 use crate::exit::Exit;
 use crate::signals::Signal;
@@ -29,6 +30,9 @@ use outboxd_store::sqlite::error::chain;
 
 /// The time limit for sending the last HTTP responses.
 const HTTP_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time for applying the last events to the baseline of the inline captures.
+const BASELINE_BUDGET: Duration = Duration::from_millis(500);
 
 /// The time limit for the final checkpoint.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,6 +72,7 @@ impl Daemon {
         let code = self.wait_for_drain(drain).await;
         self.stop_serving(code).await;
         if code == Exit::Ok {
+            let _ = tokio::time::timeout(2 * BASELINE_BUDGET, baseline::catch_up(&store, BASELINE_BUDGET)).await;
             // After a checkpoint the main file holds the whole database, so it can be copied while nothing is running.
             let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, store.truncate_wal()).await;
         }

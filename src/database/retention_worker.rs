@@ -16,7 +16,7 @@ use ractor::{Actor, ActorRef};
 
 use crate::database::policy::RetentionRounds;
 use crate::database::writer::JobKind;
-use crate::database::{ActorResult, DatabaseContext};
+use crate::database::{ActorResult, DatabaseContext, baseline};
 use outboxd_admin::maintenance::retention::clock::{ProcessTime, RetentionClock};
 use outboxd_admin::maintenance::retention::{self, DeleteResult, RetentionClass, schedule};
 use outboxd_event::Millis;
@@ -252,6 +252,9 @@ impl RetentionWorkerState {
             .read_for_monitoring(move |conn| retention::find_expired(conn, class, before, after, SCAN_ROWS))
             .await?;
         tokio::time::sleep(started.elapsed().clamp(MIN_SCAN_PAUSE, MAX_SCAN_PAUSE)).await;
+        if class == RetentionClass::Published && !expired.ids.is_empty() {
+            baseline::catch_up(store, MAX_SCAN_PAUSE).await;
+        }
         let ids = Arc::new(expired.ids);
         let mut done = 0;
         let mut ready = 0;

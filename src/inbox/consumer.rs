@@ -314,6 +314,7 @@ impl ConsumerState {
                     return Ok(ApplyResult { awaits_request: true, ..ApplyResult::default() });
                 }
                 let budget = store.writes().contention().inbox_time_budget();
+                outboxd_capture::inline::reconcile::inbound::track(tx)?;
                 job.run(tx, &inbox, clock.now(), budget)
             };
             let result = writer.write(kind, work).await;

@@ -6,6 +6,7 @@ mod declared;
 mod drift;
 mod external;
 mod options;
+mod repair;
 mod resets;
 mod secrets;
 

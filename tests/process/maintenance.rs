@@ -246,6 +246,13 @@ fn command_can_move_the_database_away() {
     assert_eq!(node.daemon().expect("started").wait(s(30)).expect("daemon exits").code(), Some(69));
 }
 
+/// Gives a baseline the format of the releases that kept it only during a maintenance, and without the source.
+const EARLIER_BASELINE: &str = r#"DROP TABLE deleted; DROP TABLE owed; DROP TABLE erased; PRAGMA user_version = 0;
+    ALTER TABLE known DROP seq; ALTER TABLE known DROP pass; ALTER TABLE known DROP is_inbound;
+    UPDATE header SET json = json_object('schema_changes', 1, 'last_seq', json ->> 'last_seq', 'last_event',
+        json ->> 'last_event', 'captures', json('[{"table": "orders", "aggregate_type": "orders", "image": "after",
+        "key": ["id"], "was_missed": false, "had_pending_events": false}]'))"#;
+
 #[test]
 fn baseline_is_applied_only_to_its_own_database() {
     for (is_replaced, is_of_earlier_release) in [(true, false), (true, true), (false, true)] {
@@ -256,8 +263,9 @@ fn baseline_is_applied_only_to_its_own_database() {
         let mut session = Session::start(&node, &["--drop-triggers"]);
         session.process.kill().expect("killed");
         if is_of_earlier_release {
-            let baseline = Connection::open(node.dir().join("app.db.outboxd.baseline")).expect("opened");
-            baseline.execute_batch("UPDATE header SET json = json_remove(json, '$.source')").expect("updated");
+            let path = node.dir().join("app.db.outboxd.baseline");
+            std::fs::rename(node.dir().join("app.db.outboxd.hashes"), &path).expect("moved");
+            Connection::open(path).expect("opened").execute_batch(EARLIER_BASELINE).expect("updated");
         }
         sql(&node, "DELETE FROM orders").expect("deleted");
         if is_replaced {

@@ -36,4 +36,4 @@ pub use common::spec::CaptureOptions;
 pub use common::spec::flags_of_record;
 pub use common::table::{application_tables, belongs_to_tool};
 pub use common::{backfill, declared, exclusion, overview, table, warnings};
-pub use common::{cursor, markers, plan, published, secrets, spec};
+pub use common::{cursor, markers, plan, published, row_lookup, secrets, spec};

@@ -25,6 +25,7 @@ pub(super) struct SourceReport {
 /// Removes the rows of a source, or moves them `to` another name.
 pub(super) fn change(context: &Context, name: &str, to: Option<&str>, dry_run: bool) -> Result<SourceReport, CliError> {
     let change = |tx: &Transaction<'_>| {
+        outboxd_capture::inline::reconcile::inbound::track(tx)?;
         let tables = captures::suppressed(tx, || {
             to.map_or_else(|| sources::remove(tx, name), |to| sources::relabel(tx, name, to))
         })?;

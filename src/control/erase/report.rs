@@ -131,6 +131,7 @@ pub(super) enum Failure {
     ChangeLog(String),
     UnreadLog(PathBuf),
     EmitTable(String),
+    Baseline(String),
     Wal,
 }
 
@@ -166,6 +167,7 @@ impl fmt::Display for Failure {
                 write!(f, "rows in the change log of {}, which the daemon has to read first", path.display())
             }
             Self::EmitTable(why) => write!(f, "rows in outboxd_emit: {why}"),
+            Self::Baseline(why) => write!(f, "keys in the row hashes of the captured tables: {why}"),
             Self::Wal => {
                 f.write_str("old data in the WAL, because another program has a transaction open; end that transaction")
             }

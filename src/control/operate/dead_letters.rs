@@ -30,6 +30,7 @@ pub(super) fn retry(
         let retried = dead_letters::retry(tx, inboxes, id, now)?;
         audit_retry(tx, actor, RowOutcome::new(id, retried.state.into(), retried.detail))
     };
+    outboxd_capture::inline::reconcile::inbound::track(tx)?;
     // This wraps the whole list, because an error that escapes from it must abort the transaction.
     captures::suppressed(tx, || for_each(tx, ids, retry_one))
 }

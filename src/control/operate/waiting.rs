@@ -40,6 +40,7 @@ pub(super) fn retry(
     let started = Instant::now();
     let in_time =
         ids.iter().enumerate().take_while(|(index, _)| *index == 0 || started.elapsed() < INBOX_SHORT_TRANSACTION_TIME);
+    outboxd_capture::inline::reconcile::inbound::track(tx)?;
     captures::suppressed(tx, || in_time.map(|(_, id)| or_left(*id, retry_one(*id))).collect())
 }
 

@@ -30,6 +30,8 @@ pub(in crate::control) struct Facts<'a> {
     pub parked: ParkedFacts<'a>,
     /// The captured tables that need a backfill.
     pub missed: &'a [String],
+    /// The erased rows of inline captures that have come back.
+    pub erased_rows: &'a [String],
     pub skipped: &'a [SkippedTable],
     pub is_resync_due: bool,
     pub webhooks: Vec<WebhookFacts<'a>>,
@@ -92,6 +94,7 @@ impl<'a> From<&'a Status> for Facts<'a> {
                 first: parked.map(|parked| (parked.aggregate.as_str(), parked.reason.as_str())).collect(),
             },
             missed: &status.capture.missed,
+            erased_rows: &status.capture.erased_rows_returned,
             skipped: &status.capture.skipped,
             is_resync_due: status.capture.resync_due,
             webhooks: status.webhooks.iter().map(WebhookFacts::from).collect(),

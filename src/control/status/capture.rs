@@ -15,6 +15,9 @@ use outboxd_store::suggest;
 pub(crate) struct CaptureStatus {
     /// Tables whose changes may have had no event, or an incomplete one, since their last backfill.
     pub missed: Vec<String>,
+    /// The erased rows of inline captures that a restore has brought back, as TYPE/ID. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub erased_rows_returned: Vec<String>,
     /// New columns that may hold a secret.
     pub withheld: Vec<WithheldColumns>,
     /// Published columns of which events have omitted the values that look like secrets. Absent if there are none.
@@ -70,6 +73,7 @@ impl CaptureStatus {
         };
         Self {
             missed: captures.missed.to_vec(),
+            erased_rows_returned: captures.erased_rows_returned.to_vec(),
             withheld: list(|table| table.columns.clone()),
             withheld_values: list(WithheldTable::partly_withheld),
             has_pattern: captures.has_pattern,

@@ -229,6 +229,7 @@ impl<'a> Row<'a> {
                 first: vec![(first.aggregate.as_str(), first.reason.as_str())],
             }),
             missed: &captures.missed,
+            erased_rows: &captures.erased_rows_returned,
             skipped: &captures.skipped,
             is_resync_due: captures.is_resync_due,
             webhooks: webhooks.collect(),

@@ -6,13 +6,16 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 
 use crate::database::DatabaseContext;
+use crate::database::pool::Store;
 use crate::database::writer::JobKind;
+use crate::telemetry::humanize::abridged;
 use crate::telemetry::routine;
 use outboxd_capture::declared::{Declarations, SkippedTable, Survey};
 use outboxd_capture::inline::declared::{self, Differences};
 use outboxd_capture::inline::sidecar;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
+use outboxd_store::suggest;
 
 /// The name in the audit log.
 const ACTOR: &str = "outboxd";
@@ -22,10 +25,27 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Applies the declarations without waiting for the schema to settle, so that the next changes have events.
 pub(in crate::daemon) async fn apply_at_start(context: &DatabaseContext, declarations: Declarations) {
+    if let Some(notice) = describe_undeclared(&context.store, &declarations).await {
+        tracing::warn!("{notice}");
+    }
     if !declarations.is_empty() {
         // After an error or a timeout, the monitor tries again.
         let _ = tokio::time::timeout(START_TIMEOUT, apply(context, &Arc::new(declarations))).await;
     }
+}
+
+/// Names the captures that go on although nothing is declared.
+pub(in crate::daemon) async fn describe_undeclared(store: &Store, declarations: &Declarations) -> Option<String> {
+    if !declarations.is_empty() {
+        return None;
+    }
+    let tables = store.read_for_monitoring(declared::declared_tables).await.ok()?;
+    let remove = suggest!(CaptureRemove, tables.first()?);
+    Some(format!(
+        "no table is declared, so these earlier captures go on, and no new table is captured: {}; declare the tables \
+         in capture.tables, or end a capture as with `{remove}`",
+        abridged(&tables)
+    ))
 }
 
 /// Adds, changes and removes captures, each in a transaction of its own.

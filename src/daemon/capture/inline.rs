@@ -1,4 +1,4 @@
-//! Keeps the captures up to date with the application's migrations, and reports changes that have no event.
+//! Keeps the captures up to date with the application's migrations, and has the changes found that have no event.
 //!
 //! The task reads the schema version once a second. When it has stopped changing, the migration is assumed to be over,
 //! and every capture whose table has changed is updated. While it keeps changing, each capture is judged on its own: it
@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 use tokio::sync::{Mutex, watch};
 
+use crate::daemon::capture::baseline::BaselineWorker;
 use crate::daemon::capture::{declared, exclusions};
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
@@ -25,6 +26,7 @@ use debounce::{Debounce, Due};
 use outboxd_capture::declared::Declarations;
 use outboxd_capture::inline::backfill::missed;
 use outboxd_capture::inline::health::{self, CaptureHealth, CaptureProblem, SchemaStamp, TableDefinition};
+use outboxd_capture::inline::reconcile::requests;
 use outboxd_capture::inline::sidecar;
 use outboxd_capture::{self as capture, CaptureResult};
 use outboxd_core::maintenance::dropped_tables;
@@ -47,14 +49,14 @@ const TABLES_PER_TRANSACTION: usize = 8;
 /// The name in the audit log.
 const ACTOR: &str = "outboxd";
 
-/// Monitors the captures until the task is dropped. `may_update` is the value of `capture.restore`, and `updating` is
-/// held during each check.
+/// Monitors the captures until the task is dropped. `may_update` is the value of `capture.restore`. `updating` is also
+/// held during each check, so that the baseline never sees an update without its gap.
 pub(super) async fn run(
     context: DatabaseContext,
     may_update: bool,
     mut declarations: watch::Receiver<Arc<Declarations>>,
     settled: Option<SettledSchema>,
-    updating: Arc<Mutex<()>>,
+    updating: Arc<Mutex<BaselineWorker>>,
 ) {
     let mut debounce = settled.map(|settled| Debounce::resume(settled, Instant::now())).unwrap_or_default();
     let mut monitor = Monitor { context, may_update, state: CheckState::default() };
@@ -107,6 +109,8 @@ pub(super) async fn run(
                 tracing::warn!(tenant, error = %chain(&error), "cannot backfill a declared table; retrying");
             }
         }
+        // A long backfill or exclusion has used up the round, and must not starve the baseline.
+        updating.lock().await.work(next.max(Instant::now() + POLL_INTERVAL / 2)).await;
         tokio::time::sleep_until(next.into()).await;
     }
 }
@@ -324,7 +328,7 @@ fn update_captures(
     Ok(updated)
 }
 
-/// Records missed changes if an added column was written before events carried it. The search does not hold the write
+/// Records a gap if an added column was written before events carried it. The search does not hold the write
 /// lock.
 async fn mark_unsent_values(
     context: &DatabaseContext,
@@ -335,9 +339,9 @@ async fn mark_unsent_values(
     if !update.missed
         && context.store.read_for_monitoring(move |conn| capture::inline::has_unsent_values(conn, &updated)).await?
     {
-        let table = update.table.clone();
-        context.writer.write(JobKind::Operate, move |tx| missed::mark(tx, &table, from)).await?;
-        update.missed = true;
+        let CaptureResult { table, aggregate_type, .. } = update.clone();
+        let record = move |tx: &Transaction<'_>| requests::record_gap(tx, &table, &aggregate_type, from);
+        update.missed = !context.writer.write(JobKind::Operate, record).await?;
     }
     Ok(update)
 }

@@ -5,9 +5,11 @@
 //! | [`exclusions`] | Removes excluded columns from pending events, starting before the relay starts |
 //! | [`declared`] | Applies the declared inline captures, starting before the database is reported as running |
 //! | [`monitors`] | Runs the [`inline`] monitor and the schema repair, which follow the application's migrations |
+//! | [`baseline`] | Follows the events of inline captures, and compares their tables. The [`inline`] monitor calls it. |
 //! | [`external`] | Runs the log reader of an external capture |
 //! | [`stream_backfill`] | Sends a table's existing rows to a stream that lacks them |
 
+mod baseline;
 pub(super) mod declared;
 pub(super) mod exclusions;
 pub(super) mod external;

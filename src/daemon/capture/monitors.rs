@@ -4,12 +4,14 @@
 //! is something to repair.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
 use crate::config::keys::Capture;
+use crate::daemon::capture::baseline::BaselineWorker;
 use crate::daemon::capture::inline;
 use crate::daemon::schema_repair;
 use crate::database::DatabaseContext;
@@ -20,26 +22,33 @@ use outboxd_tenants::inspect::SettledSchema;
 /// How long closing a file waits for an update of its captures, which may scan a table.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How long closing a file works on its baseline.
+const BASELINE_TIME: Duration = Duration::from_millis(500);
+
 /// A handle to the tasks, which are aborted when it is dropped.
 pub(in crate::daemon) struct Monitors {
     context: DatabaseContext,
     may_update_captures: bool,
     declarations: watch::Sender<Arc<Declarations>>,
+    /// The value of `capture.verify`.
+    verifies: Arc<AtomicBool>,
     /// Names the tenant in the commands that the tasks suggest.
     target: Arc<Target>,
     /// Held during an update of the captures.
-    updating: Arc<Mutex<()>>,
+    updating: Arc<Mutex<BaselineWorker>>,
     tasks: JoinSet<()>,
 }
 
 impl Monitors {
     pub(super) fn new(context: DatabaseContext, capture: &Capture) -> Self {
+        let verifies = Arc::new(AtomicBool::new(capture.verify));
         Self {
+            updating: Arc::new(Mutex::new(BaselineWorker::new(context.clone(), verifies.clone()))),
+            verifies,
             context,
             may_update_captures: capture.restore,
             declarations: watch::Sender::new(Arc::new(capture.inline_declarations())),
             target: Target::current(),
-            updating: Arc::default(),
             tasks: JoinSet::new(),
         }
     }
@@ -61,13 +70,17 @@ impl Monitors {
     }
 
     pub(super) fn reconfigure(&self, capture: &Capture) {
+        self.verifies.store(capture.verify, Ordering::Relaxed);
         let next = Arc::new(capture.inline_declarations());
         self.declarations.send_if_modified(|current| std::mem::replace(current, next.clone()) != next);
     }
 
-    /// Waits for an update in progress. Its first commit makes the file look idle, before missed changes are recorded.
+    /// Waits for an update in progress, whose first commit makes the file look idle before its gap is recorded. Then
+    /// brings the baseline up to date.
     pub(in crate::daemon) async fn finish_update(&self) {
-        let _ = tokio::time::timeout(UPDATE_TIMEOUT, self.updating.lock()).await;
+        if let Ok(mut baseline) = tokio::time::timeout(UPDATE_TIMEOUT, self.updating.lock()).await {
+            baseline.work_before_closing(Instant::now() + BASELINE_TIME).await;
+        }
     }
 
     pub(super) async fn stop(&mut self) {

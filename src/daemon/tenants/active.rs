@@ -48,6 +48,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a close waits for the work in flight in all.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(lock::RELEASE_TIMEOUT.as_secs() / 2);
 
+/// The baseline of a file's captures is updated at each close, and continuously once the file has been open for this long.
+const LONG_OPENING: Duration = Duration::from_secs(5);
+
 /// The reply to an operator's request for an open file.
 pub(super) type HandleReply = oneshot::Sender<Result<TenantHandle, StoreError>>;
 
@@ -227,6 +230,8 @@ impl Opening {
                         || matches!(&findings.inspection, Inspection::Ready(now) if now.last_seq != self.state.last_seq);
                     if let Some(settled) = memory.due_repair(self.clock.now()) {
                         database.captures.monitors.start(Some(settled));
+                    } else if self.has_captures && opened_at.elapsed() > LONG_OPENING {
+                        database.captures.monitors.start(None);
                     }
                     let _ = self.runner.send(RunnerMsg::Inspected(self.name.clone(), Box::new(findings)));
                 }

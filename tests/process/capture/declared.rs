@@ -64,7 +64,7 @@ fn daemon_applies_declarations_and_leaves_other_captures_alone() {
 }
 
 #[test]
-fn table_that_is_declared_again_is_compared_or_has_missed_changes() {
+fn table_that_is_declared_again_is_compared() {
     for is_external in [false, true] {
         let world = World::new();
         let mut node = world.bare_node("shop");
@@ -76,6 +76,9 @@ fn table_that_is_declared_again_is_compared_or_has_missed_changes() {
         }
         node.set("capture.tables", vec!["orders", "users"]).start().expect("start daemon");
         await_captured(&node, &["orders", "users"]);
+        if !is_external {
+            super::repair::await_baseline(&file);
+        }
         let mut declare = |tables: &[&str]| {
             node.set("capture.tables", tables.to_vec()).write_config().expect("write config");
             run(&node, "reload --wait");
@@ -85,13 +88,11 @@ fn table_that_is_declared_again_is_compared_or_has_missed_changes() {
         assert!(!declare(&["users"]).to_string().contains("backfill --missed"));
         execute(&file, "INSERT INTO orders VALUES (1)");
         declare(&["orders", "users"]);
-        if is_external {
-            await_subjects(&world, &node, &["events.orders.1.created"]);
-        } else {
-            await_status(&node, "the report", s(60), |status| status.to_string().contains("backfill --missed"));
-            run(&node, "capture backfill --missed");
-            await_subjects(&world, &node, &["events.orders.1.snapshot"]);
-        }
+        await_subjects(
+            &world,
+            &node,
+            &[if is_external { "events.orders.1.created" } else { "events.orders.1.snapshot" }],
+        );
         await_status(&node, "no report", s(60), |status| !status.to_string().contains("backfill --missed"));
     }
 }

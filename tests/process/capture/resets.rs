@@ -177,10 +177,14 @@ fn migrations_can_create_the_outbox_and_a_capture_and_rebuild_its_table() {
 }
 
 #[test]
-fn changes_that_a_newer_trigger_may_have_suppressed_are_reported() {
+fn changes_that_a_newer_trigger_may_have_suppressed_are_sent() {
     let scenario = Scenario::start(false);
-    scenario.execute("CREATE TRIGGER skip AFTER INSERT ON notes WHEN NEW.body = '' BEGIN SELECT RAISE(IGNORE); END");
-    await_status(&scenario.node, "the missed changes", s(60), |status| status["capture"]["missed"] == json!(["notes"]));
+    super::repair::await_baseline(&scenario.file);
+    scenario.execute(
+        "BEGIN IMMEDIATE; CREATE TRIGGER skip AFTER INSERT ON notes WHEN NEW.body = '' BEGIN SELECT RAISE(IGNORE); END;
+        INSERT INTO notes (body) VALUES (''); COMMIT",
+    );
+    scenario.await_count("SELECT count(*) FROM outbox_events WHERE event_type LIKE '%.snapshot'", 1, "");
 }
 
 #[test]

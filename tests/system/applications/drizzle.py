@@ -69,7 +69,7 @@ def capture_add(node_modules):
         """Migrates beside the daemon, and writes without waiting for it to follow."""
         run(*KIT, "migrate")
         use(label)
-        outboxd.backfill_missed()
+        outboxd.await_repair()
         if backfill:
             outboxd.cli("capture", "backfill", backfill)
         outboxd.assert_replicated()
@@ -107,7 +107,7 @@ def capture_add(node_modules):
     assert "Changes applied" in run(*KIT, "push").stdout
     assert outboxd.query(ours) == before
     use("pushed")
-    outboxd.backfill_missed()
+    outboxd.await_repair()
     outboxd.assert_replicated()
 
     assert outboxd.columns("users") == ["id", "email", "full_name", "plan", "deleted_at"]

@@ -203,11 +203,15 @@ class InlineOutbox(Outbox):
         self.cli("capture", "backfill", "--all")
         return output
 
-    def backfill_missed(self):
-        """What an operator does after a migration that ran without `outboxd maintenance`."""
+    def await_repair(self):
+        """Waits until the daemon has compared the tables of a migration that ran without `outboxd maintenance`."""
+
+        def is_compared():
+            assert not self.query("SELECT key FROM outboxd_meta WHERE key GLOB 'baseline gap *'")
+
         self.await_captures()
-        self.cli("status")
-        self.cli("capture", "backfill", "--missed")
+        eventually(is_compared)
+        assert not self.query("SELECT key FROM outboxd_meta WHERE key GLOB 'missed *'")
 
     def _absent_values(self, table):
         # ADD COLUMN makes no events, so the reader fills in the default for rows that predate the column.

@@ -78,7 +78,7 @@ def capture_add(executable):
         posts.write(**values)
         outboxd.await_captures()
         posts.write(**values)
-        outboxd.backfill_missed()
+        outboxd.await_repair()
         outboxd.assert_replicated()
         assert len(prices.records()) == len(posts.records())
 

@@ -127,7 +127,7 @@ def capture_add(old_programs, new_programs, upgrade):
         outboxd.cli("maintenance", "--", *new.manage, "migrate")
     else:
         run(*new.manage, "migrate")
-        outboxd.backfill_missed()
+        outboxd.await_repair()
     assert "submitted_for_moderation" not in outboxd.columns("wagtailcore_revision")
     run(*new.manage, "migrate", "--check")
     outboxd.assert_replicated()

@@ -13,8 +13,9 @@ use super::{AggregateName, ERASE, FIND};
 use outboxd_capture::backfill::BackfillKind;
 use outboxd_capture::external::restore::returned::tombstone;
 use outboxd_capture::inline::backfill;
-use outboxd_capture::plan::{KeyColumn, column, split_id};
+use outboxd_capture::plan::column;
 use outboxd_capture::published::PublishedTable;
+use outboxd_capture::row_lookup::{RowLookup, as_in_event};
 use outboxd_capture::{self as capture, Captures, cursor};
 use outboxd_event::AggregateKey;
 use outboxd_store::sqlite::error::{Result, Step};
@@ -99,32 +100,4 @@ pub(super) fn snapshot(tx: &Transaction<'_>, reassigned: &ReassignedRow) -> Resu
         tx.execute_cached(&sql, params_from_iter(&parts)).step(ERASE)?;
     }
     Ok(())
-}
-
-/// The WHERE clause that finds the row `x` by its aggregate id, and the clause's parameters.
-struct RowLookup {
-    clause: String,
-    parts: Vec<String>,
-}
-
-impl RowLookup {
-    /// Returns `None` if the id cannot be one of this key.
-    fn new(key: &[KeyColumn], id: &str) -> Option<Self> {
-        let parts = split_id(id, key.len())?;
-        let mut conditions = Vec::new();
-        for (part, number) in key.iter().zip(1..) {
-            let value = column("x", &part.name);
-            conditions.push(format!("{} = ?{number}", as_in_event(&value)));
-            // This condition lets SQLite use the index. An id does not show the storage class of its key.
-            if ["BINARY", "NOCASE"].iter().any(|built_in| part.collation.eq_ignore_ascii_case(built_in)) {
-                conditions.push(format!("{value} IN (?{number}, CAST(?{number} AS NUMERIC), unhex(?{number}))"));
-            }
-        }
-        Some(Self { clause: format!("WHERE {}", conditions.join(" AND ")), parts })
-    }
-}
-
-/// Returns the SQL for the text that a value has in ids and events.
-fn as_in_event(value: &str) -> String {
-    format!("CASE typeof({value}) WHEN 'blob' THEN lower(hex({value})) ELSE {value} || '' END")
 }

@@ -175,7 +175,17 @@ mod tests {
     fn event(seq: i64, aggregate_version: i64, stored_at: Millis) -> StoredEvent {
         let key = AggregateKey::new("users", "1");
         let subject = String::new();
-        StoredEvent { stream_seq: 1, stored_at, subject, event_id: "e".into(), key, aggregate_version, seq }
+        StoredEvent {
+            event_type: "t.made".into(),
+            is_erased: false,
+            stream_seq: 1,
+            stored_at,
+            subject,
+            event_id: "e".into(),
+            key,
+            aggregate_version,
+            seq,
+        }
     }
 
     const WITH_SCOPE: &str = r#"{"forced":false,"reason":"r","scope":{"last_seq":7,"source":"shop"},"version":2}"#;

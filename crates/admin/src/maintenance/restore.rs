@@ -29,6 +29,7 @@ use rustix::fs::OFlags;
 use crate::erase;
 use later_events::LaterEvents;
 use outboxd_capture::external::emit;
+use outboxd_capture::inline::reconcile;
 use outboxd_core::maintenance::{backup, direct, upgrade};
 use outboxd_event::wire::validation::advance_versions_sql;
 use outboxd_event::{Millis, time};
@@ -101,6 +102,10 @@ impl PreparedRestore {
         let source = origin::source(&opened.conn)?;
         let is_same = |other: String| generated_source::is_same_database(&other, &source);
         let of_same_source = replaced.as_ref().filter(|conn| origin::source(conn).is_ok_and(is_same));
+        if let Some(replaced) = of_same_source {
+            // The baseline stays, and shows the daemon what the restore takes back. A damaged file adds what it can.
+            let _ = reconcile::save(replaced, || Ok(()));
+        }
         let backup_end = generation::highest_seq(&opened.conn)?;
         // Each step advances version counters, which hides from the later ones what it has accounted for.
         let erasures = match of_same_source {

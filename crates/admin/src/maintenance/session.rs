@@ -1,9 +1,12 @@
 //! The database work of `outboxd maintenance`, before and after the user's command.
 //!
-//! [`Maintenance::prepare`] saves a baseline of the captured tables beside the database. [`Maintenance::finish`]
-//! repairs the schema, restores the captures, writes events for the rows that differ from the baseline, and deletes it.
-//! A baseline that outlives its process therefore means unfinished work, which a daemon or the next run finishes.
-//! `finish` can be interrupted at any point and repeated.
+//! [`Maintenance::prepare`] brings the baseline of the captured tables up to date, and creates a [`marker`] file.
+//! [`Maintenance::finish`] repairs the schema, restores the captures, writes events for the rows that differ from the
+//! baseline, and deletes the marker. A marker that outlives its process therefore means unfinished work, which a daemon
+//! or the next run finishes. `finish` can be interrupted at any point and repeated.
+
+mod comparison;
+mod marker;
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -17,7 +20,7 @@ use outboxd_capture::external::reader::{LogReader, Next, ReaderSettings};
 use outboxd_capture::external::store::Cursor;
 use outboxd_capture::external::write::job::Job;
 use outboxd_capture::inline::backfill::missed;
-use outboxd_capture::inline::reconcile::{self, baseline};
+use outboxd_capture::inline::reconcile::{self, ReconcileError, baseline, requests};
 use outboxd_capture::inline::sidecar;
 use outboxd_capture::{self as capture, CaptureResult, Captures, Difference};
 use outboxd_core::maintenance;
@@ -27,8 +30,18 @@ use outboxd_store::sqlite::connection::{self, ConnectionSettings, OpenedConnecti
 use outboxd_store::sqlite::error::{Result, Step, StoreError, chain};
 
 use crate::maintenance::lock;
-pub use outboxd_capture::inline::reconcile::Observer;
+use marker::MarkerClaim;
 use outboxd_store::suggest;
+
+/// Receives the messages for the operator, and decides when to stop.
+pub trait Observer {
+    fn info(&self, message: &str);
+
+    fn warn(&self, message: &str);
+
+    /// Called regularly during long work. An error stops the work and leaves it unfinished.
+    fn check(&self) -> Result<()>;
+}
 
 /// Maintenance of one database. The caller holds one of the locks of [`lock`].
 #[derive(Clone, Debug)]
@@ -43,15 +56,15 @@ pub struct Maintenance {
 
 /// Returns the paths of the files that maintenance and captures may create beside a database.
 pub fn files(database: &Path) -> Vec<PathBuf> {
-    let mut files = vec![lock::path(database), lock::request_path(database), baseline::path(&resolve(database))];
+    let mut files = vec![lock::path(database), lock::request_path(database), marker::path(&resolve(database))];
     files.dedup();
-    files.push(sidecar::path(&resolve(database)));
+    files.extend([sidecar::path(&resolve(database)), baseline::path(&resolve(database))]);
     files
 }
 
 /// Returns true if [`Maintenance::finish`] has not completed since the last [`Maintenance::prepare`].
 pub fn is_unfinished(database: &Path) -> bool {
-    baseline::path(&resolve(database)).exists()
+    marker::path(&resolve(database)).exists()
 }
 
 pub(crate) fn resolve(database: &Path) -> PathBuf {
@@ -79,10 +92,11 @@ impl Maintenance {
         // Changes that were missed earlier are recorded here, so that they are not taken for the command's.
         for done in self.update_captures(&mut conn, observer)? {
             if capture::inline::has_unsent_values(&conn, &done)? {
-                self.change(&mut conn, |tx| missed::mark(tx, &done.table, None))?;
+                self.change(&mut conn, |tx| requests::record_gap(tx, &done.table, &done.aggregate_type, None))?;
             }
         }
-        baseline::save(&conn, &resolve(&self.database), observer)?;
+        self.save_baseline(&conn, observer)?;
+        marker::create(&resolve(&self.database))?;
         self.change(&mut conn, |tx| {
             audit::write(tx, &self.actor, "maintenance", program, "started")?;
             if drop_triggers { capture::inline::drop_triggers(tx, &self.actor) } else { Ok(()) }
@@ -97,19 +111,20 @@ impl Maintenance {
     }
 
     /// Repairs the schema, restores the captures and writes events for changed rows. A table that cannot be compared is
-    /// recorded as having missed changes. Does nothing without a baseline, and discards that of another database.
+    /// recorded as having missed changes. Does nothing without a marker, and compares nothing in another database.
     ///
     /// # Errors
     ///
     /// Returns [`StoreError::Maintenance`] if another process is already finishing, and propagates errors from the
     /// observer and the database. After an error the work remains unfinished.
     pub fn finish(&self, observer: &dyn Observer) -> Result<()> {
-        let Some(claim) = baseline::BaselineClaim::acquire(&resolve(&self.database))? else { return Ok(()) };
+        let Some(claim) = MarkerClaim::acquire(&resolve(&self.database))? else { return Ok(()) };
         let mut conn = self.open(observer)?;
         // The repair can give a new source to a file that has only lost our tables.
         let has_source = schema::stored_sql(&conn, "outboxd_meta")?.is_some();
         self.repair_schema(&conn, observer)?;
-        if has_source && claim.is_of_other_database(&conn)? {
+        let coverage = reconcile::resume(&conn, !has_source);
+        if coverage.as_ref().is_ok_and(|coverage| coverage.is_other_database) {
             observer.info(
                 "the file was replaced by a database with another source, so its rows are not compared with those \
                  from before the maintenance",
@@ -117,22 +132,43 @@ impl Maintenance {
             return claim.delete();
         }
         self.update_captures(&mut conn, observer)?;
-        if let Err(error) = reconcile::run(&conn, &resolve(&self.database), &claim, observer) {
+        let database = resolve(&self.database);
+        if let Err(error) = coverage.and_then(|coverage| comparison::run(&conn, &database, &coverage, observer)) {
             observer.check()?;
-            if matches!(error, StoreError::Busy(_)) {
-                return Err(error);
+            if error.is_temporary() {
+                return Err(self.explain(error));
             }
             observer.warn(&format!("the captured tables cannot be compared: {}", chain(&error)));
-            let mark =
-                |tx: &Transaction<'_>| capture::list(tx)?.iter().try_for_each(|c| missed::mark(tx, &c.table, None));
+            let mark = |tx: &Transaction<'_>| {
+                requests::give_up(tx)?;
+                capture::list(tx)?.iter().try_for_each(|c| missed::mark(tx, &c.table, None))
+            };
             self.change(&mut conn, mark)?;
         }
         self.change(&mut conn, report::request_verification)?;
         self.change(&mut conn, application::forget_lock_directory)?;
-        // This commit syncs the events before the baseline is deleted.
+        // This commit syncs the events before the marker is deleted.
         self.change(&mut conn, |tx| audit::write(tx, &self.actor, "maintenance", "database", "finished"))?;
         claim.delete()?;
         report_gaps(&conn, observer)
+    }
+
+    fn save_baseline(&self, conn: &Connection, observer: &dyn Observer) -> Result<()> {
+        let save = || reconcile::save(conn, || observer.check());
+        match save() {
+            // The damaged file has been deleted.
+            Err(ReconcileError::Damaged) => save(),
+            saved => saved,
+        }
+        .map_err(|error| self.explain(error))
+    }
+
+    fn explain(&self, error: ReconcileError) -> StoreError {
+        match error {
+            ReconcileError::Database(error) => error,
+            ReconcileError::File { path, why } => StoreError::Unsuitable { path, why },
+            other => StoreError::Unsuitable { path: baseline::path(&resolve(&self.database)), why: chain(&other) },
+        }
     }
 
     /// Drops the triggers in the file that this outbox captures from, if there is one. A read-only capture does not create

@@ -125,11 +125,12 @@ impl Difference {
 }
 
 /// Describes an update of the capture of `table`, as a list of phrases. The list is empty if the update changes nothing
-/// in the events.
-pub(crate) fn describe_update(table: &str, differences: &[Difference], missed: bool) -> Vec<String> {
+/// in the events. `missed` changes need a backfill, and those of a table that `is_compared` do not.
+pub(crate) fn describe_update(table: &str, differences: &[Difference], missed: bool, is_compared: bool) -> Vec<String> {
     let shown = differences.iter().filter(|difference| !missed || **difference != Difference::OutdatedTriggers);
     let advice = missed.then(|| {
         format!("consumers may have missed changes; to send them every row, run `{}`", suggest!(CaptureBackfill, table))
     });
-    shown.map(Difference::resolved).chain(advice).collect()
+    let promise = is_compared.then(|| "the daemon sends the rows that have changed without an event".into());
+    shown.map(Difference::resolved).chain(advice.or(promise)).collect()
 }

@@ -9,7 +9,7 @@
 //! | `spec`, `declared` | The options of a capture, and the captures that the configuration declares |
 //! | `survey` | Remember which tables were seen and skipped |
 //! | `table`, `key`, `fallback_key`, `index_sql`, `plan` | Turn a table's definition into a trigger plan, or reject the table |
-//! | `conflicts`, `row_json`, `metadata`, `cursor` | Generate SQL from a plan |
+//! | `conflicts`, `row_json`, `metadata`, `cursor`, `row_lookup` | Generate SQL from a plan |
 //! | `trigger_sql`, `sqlite_limits` | Create triggers, within the limits of older SQLite versions |
 //! | `columns` | Decide what to publish after a schema change |
 //! | `derived` | Find the columns whose values come from hidden columns |
@@ -39,6 +39,7 @@ pub mod plan;
 pub mod published;
 pub(crate) mod report;
 pub(crate) mod row_json;
+pub mod row_lookup;
 pub mod secrets;
 pub mod spec;
 pub(crate) mod sqlite_limits;

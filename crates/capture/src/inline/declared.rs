@@ -2,7 +2,7 @@
 //!
 //! A declared capture is an ordinary capture whose record holds its declared options. It follows migrations like any
 //! other capture, and is replaced here only if the declared options change. Captures that were made with `capture add`
-//! are left alone.
+//! are left alone. Without any declaration, all captures go on, because a forgotten flag must not lose changes.
 
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use crate::common::table::{self, split_rejection};
 use crate::common::{exclusion, identity};
 use crate::inline::drift::Drift;
 use crate::inline::installed::InstalledTriggers;
+use crate::inline::reconcile::requests;
 use crate::inline::{backfill, capture_of, install, record, withholding};
 use outboxd_store::outbox::audit;
 use outboxd_store::schema::{self, meta};
@@ -40,7 +41,7 @@ impl Differences {
     pub fn read(conn: &Connection, declarations: &Declarations) -> Result<Self> {
         let mut differences = Self::default();
         let recorded = record::recorded(conn)?;
-        if declarations.is_empty() && recorded.iter().all(|(_, spec)| spec.declared.is_none()) {
+        if declarations.is_empty() {
             return Ok(differences);
         }
         let existing = table::application_tables(conn)?;
@@ -97,7 +98,9 @@ impl Differences {
         }
         let stored = Survey::read(conn)?;
         let survey = if declarations.is_empty() {
-            None
+            // The next declarations must know which tables have appeared since the last ones.
+            let is_needed = !declared_tables(conn)?.is_empty();
+            stored.clone().filter(|_| is_needed)
         } else {
             let tables = table::application_tables(conn)?;
             let survey =
@@ -106,6 +109,12 @@ impl Differences {
         };
         Ok((survey != stored).then_some(survey))
     }
+}
+
+/// Returns the tables whose captures come from a declaration.
+pub fn declared_tables(conn: &Connection) -> Result<Vec<String>> {
+    let declared = record::recorded(conn)?.into_iter().filter(|(_, spec)| spec.declared.is_some());
+    Ok(declared.map(|(table, _)| table).collect())
 }
 
 /// Returns whether the daemon has anything to do for the declarations.
@@ -195,12 +204,16 @@ pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, nam
         if let Some((_, spec)) = record.filter(|(_, spec)| spec.declared.is_some()) {
             let earlier = backfill::missed::list(tx)?.into_iter().find(|missed| missed.table == name);
             let removed = crate::inline::remove(tx, actor, name, false, false)?;
-            backfill::missed::mark_for_next_capture(tx, &spec.aggregate_type, earlier.as_ref())?;
+            let is_compared = requests::compare_after_gap(tx, &spec.aggregate_type)?;
+            if !is_compared || earlier.is_some() {
+                backfill::missed::mark_for_next_capture(tx, &spec.aggregate_type, earlier.as_ref())?;
+            }
             return Ok(removed);
         }
         return Ok(CaptureResult::new(name, name, CaptureState::Unchanged, String::new()));
     };
-    let has_missed = existing.as_ref().map_or(Ok(false), |drift| drift.has_missed_changes(tx))?;
+    let has_gap = existing.as_ref().map_or(Ok(false), |drift| drift.has_missed_changes(tx))?;
+    let has_missed = has_gap && !requests::compare_after_gap(tx, &spec.aggregate_type)?;
     install::install(tx, existing.as_ref(), &spec, &plan)?;
     if let Some(drift) = &existing {
         exclusion::begin(tx, &drift.spec, &spec)?;

@@ -11,7 +11,7 @@
 //! | `declared` | Apply the captures that the configuration declares |
 //! | `withholding`, `screen` | Decide which columns `capture add` withholds, and find secrets in events |
 //! | `backfill` | Write an event for every existing row |
-//! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
+//! | `reconcile` | Keep a hash of each row, and write events for the rows that changed without one |
 //! | `views` | Describe the captures for the dashboard and for copies |
 //!
 //! A rejected request changes nothing, and every change to a capture commits together with its audit row. Version
@@ -52,6 +52,7 @@ use outboxd_store::outbox::{audit, versions};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::suggest;
+use reconcile::requests;
 use record::{Record, find, not_captured, recorded};
 pub use recover::{has_unregistered, register};
 pub use recover::{lost_tables, recover_captures, restore_lost, upgrade_triggers};
@@ -97,14 +98,16 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
                 plan.table
             )));
         }
-        let missed = drift.has_missed_changes(tx)? || withholding::reveals_values(tx, &plan.table, &base, &spec)?;
+        let has_gap = drift.has_missed_changes(tx)?;
+        let is_compared = has_gap && !dry_run && requests::compare_after_gap(tx, &spec.aggregate_type)?;
+        let missed = has_gap && !is_compared || withholding::reveals_values(tx, &plan.table, &base, &spec)?;
         let before =
             table::trigger_plan(tx, &options.table, &base, TriggerPlan::triggers).unwrap_or_else(|_| plan.clone());
         let differences = drift.differences(&before);
         let detail = match dry_run {
             true if differences.is_empty() => Vec::new(),
             true => vec![CaptureFault::Differs(differences).to_string()],
-            false => fault::describe_update(&before.table, &differences, missed),
+            false => fault::describe_update(&before.table, &differences, missed, is_compared),
         };
         result.state = if is_same && detail.is_empty() { CaptureState::Unchanged } else { CaptureState::Refreshed };
         // A new list of exclusions replaces the previous list, which is easy to overlook. The result therefore names
@@ -121,8 +124,8 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
     if dry_run {
         install::check_names(tx, existing.as_ref().map(|drift| drift.name.as_str()), &plan)?;
         let triggers = plan.triggers().into_iter().map(|(_, sql)| sql);
-        let missed = missed::statement(&plan.table, &spec.aggregate_type);
-        result.sql = triggers.chain([missed, record::statement(&plan.table, &spec)]).collect();
+        let gap = requests::gap_statement(&plan.table, &spec.aggregate_type);
+        result.sql = triggers.chain([gap, record::statement(&plan.table, &spec)]).collect();
     } else if existing.as_ref().is_none_or(|drift| drift.needs_update(&spec, &plan)) {
         install::install(tx, existing.as_ref(), &spec, &plan)?;
         exclusion::begin(tx, &base, &spec)?;
@@ -263,9 +266,11 @@ fn update(tx: &Transaction<'_>, actor: &str, drift: &Drift) -> Result<CaptureRes
     if drift.needs_update(&spec, &plan) {
         install::install(tx, Some(drift), &spec, &plan)?;
     }
-    let missed = drift.has_missed_changes(tx)?;
+    let has_gap = drift.has_missed_changes(tx)?;
+    let is_compared = has_gap && requests::compare_after_gap(tx, &spec.aggregate_type)?;
+    let missed = has_gap && !is_compared;
     let differences = drift.differences(&plan);
-    let detail = fault::describe_update(&plan.table, &differences, missed).join("; ");
+    let detail = fault::describe_update(&plan.table, &differences, missed, is_compared).join("; ");
     if detail.is_empty() {
         return Ok(CaptureResult::new(&plan.table, &spec.aggregate_type, CaptureState::Unchanged, detail));
     }
@@ -334,15 +339,14 @@ pub fn remove(
         notes.push(format!("its pending events are still sent, unless you run `{discard}`"));
     }
     if spec.declared.is_some() {
-        notes.push(
-            "the table is declared, so the daemon captures it again unless you remove it from capture.tables".into(),
-        );
+        notes.push("if --capture or the configuration still declares the table, the daemon captures it again".into());
     }
     let detail = notes.join("; ");
     if !dry_run {
         install::remove(tx, &table, &spec)?;
         missed::clear(tx, &table)?;
         redefined::forget(tx, &spec.aggregate_type)?;
+        requests::forget_capture(tx, &spec.aggregate_type)?;
         record::delete(tx, &table)?;
         if forget_versions {
             versions::forget(tx, &spec.aggregate_type)?;

@@ -56,6 +56,9 @@ pub fn restore_lost(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
                 suggest!(CaptureRefresh, table)
             ));
         }
+        if !updated.iter().any(|update| update.table == *table && update.missed) {
+            return Ok(format!("{table} is captured as before, and the daemon sends the rows that have changed"));
+        }
         missed::mark(tx, table, None)?;
         Ok(format!(
             "{table} is captured as before; run `{}` to publish the rows that were written in the meantime",

@@ -1,6 +1,6 @@
 //! Events read back from the stream, for comparison with the outbox that published them.
 
-use crate::headers::percent_decode;
+use crate::headers::{ERASED, percent_decode};
 use crate::jetstream::head::has_control;
 use crate::jetstream::inbound::InboundMessage;
 use crate::{AggregateKey, Millis, Seq};
@@ -13,6 +13,9 @@ pub struct StoredEvent {
     pub stored_at: Millis,
     pub subject: String,
     pub event_id: String,
+    pub event_type: String,
+    /// The event is a deletion that an erasure has reduced to its key.
+    pub is_erased: bool,
     pub key: AggregateKey,
     pub aggregate_version: i64,
     /// The event's `seq` in the outbox.
@@ -59,6 +62,8 @@ impl StoredEvent {
             stored_at: message.stored_at / 1_000_000,
             subject: message.subject.clone(),
             event_id: text("ce-id").filter(|id| !has_control(id))?.into_owned(),
+            event_type: text("ce-type").unwrap_or_default().into_owned(),
+            is_erased: header(ERASED).is_some(),
             key: AggregateKey::new(&text("Outboxd-Aggregate-Type")?, &text("Outboxd-Aggregate-Id")?),
             aggregate_version: number("Outboxd-Aggregate-Version")?,
             seq: number("Outboxd-Seq")?,

@@ -59,6 +59,7 @@ pub(super) fn mark_as_backup_up_to(conn: &Connection, end: Seq) -> Result<()> {
         ON CONFLICT (key) DO NOTHING";
     conn.execute(SQL, (meta::BACKUP.name(), meta::STREAM.name(), SUMMARY_MARKER, end)).step("mark the backup")?;
     meta::EPOCH.delete(conn)?;
+    schema::captures::note_restore(conn, end)?;
     // Backfills restart, because consumers may have seen later states of the rows than the backup has.
     meta::delete_prefix(conn, meta::BACKFILL_PREFIX)?;
     lease::close_open_leases(conn)
@@ -195,8 +196,8 @@ pub struct Reconciliation {
     oldest: u64,
     into_lost: LostEvents,
     done: bool,
-    /// Is called for the aggregate of each lost event, unless the database is new.
-    pub on_lost: fn(&Transaction<'_>, &AggregateKey) -> Result<()>,
+    /// Is called for each lost event, unless the database is new.
+    pub on_lost: fn(&Transaction<'_>, &StoredEvent) -> Result<()>,
     /// The name of the stream, if lost events may be read again from the emit table of another file.
     pub stream_of_repeats: Option<String>,
 }
@@ -307,7 +308,7 @@ impl Reconciliation {
                         stored_ids::record(tx, self.former_stream.as_ref().unwrap_or(stream), event)?;
                     }
                     if self.is_backup || self.highest_seq > 0 {
-                        (self.on_lost)(tx, &event.key)?;
+                        (self.on_lost)(tx, event)?;
                     }
                 }
             }
@@ -580,7 +581,17 @@ mod tests {
         let key = AggregateKey::new("o", aggregate);
         let stored_at = i64::MAX / 2;
         let subject = format!("events.{id}").replace(' ', "-");
-        StoredEvent { stream_seq, stored_at, subject, event_id: id.into(), key, aggregate_version, seq }
+        StoredEvent {
+            event_type: "o.made".into(),
+            is_erased: false,
+            stream_seq,
+            stored_at,
+            subject,
+            event_id: id.into(),
+            key,
+            aggregate_version,
+            seq,
+        }
     }
 
     #[test]

@@ -54,6 +54,9 @@ pub struct Recovery {
 /// Begins a takeover's check of the lock file. Call it before the destination is recorded and the leases are revoked.
 pub fn notice(tx: &Transaction<'_>, history: History, has_stream: bool) -> Result<Option<LostTail>> {
     let rollback = history.last_sent.map(|sent| LostTail::find(tx, sent)).transpose()?.flatten();
+    if let Some(rollback) = rollback {
+        schema::captures::note_restore(tx, rollback.settled)?;
+    }
     match rollback {
         Some(rollback) if !rollback.starts_over() => reconcile::mark_as_backup_up_to(tx, rollback.settled)?,
         Some(_) if has_stream => meta::FULL_SCAN_DUE.set(tx)?,

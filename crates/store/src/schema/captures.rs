@@ -1,10 +1,11 @@
 //! What other code has to know about captures: the names of their triggers and events, and how to suppress them.
 
-use rusqlite::Transaction;
+use rusqlite::{Connection, Transaction};
 
-use crate::schema::{ddl, meta};
+use crate::schema::{self, ddl, meta};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Seq;
 
 /// The prefix of the names of the triggers of inline captures.
 pub const CAPTURE_TRIGGER_PREFIX: &str = "outboxd_capture_";
@@ -32,6 +33,19 @@ pub fn is_outboxd_table(lowercase_name: &str) -> bool {
 pub fn captures_inbound(trigger: &str, sql: &str) -> bool {
     let is_tracker = trigger.starts_with(&format!("{CAPTURE_TRIGGER_PREFIX}{TRACKER}_"));
     !is_tracker && !sql.contains(&format!("key = '{}'", meta::INBOX_APPLIES.name()))
+}
+
+/// Has the tables of inline captures compared with their events, because the database may lack the events after `end`.
+pub(crate) fn note_restore(conn: &Connection, end: Seq) -> Result<()> {
+    const SQL: &str =
+        "INSERT INTO outboxd_meta (key, value) SELECT ?1, ?2 WHERE EXISTS (SELECT 1 FROM outboxd_captures)
+        ON CONFLICT (key) DO UPDATE SET value = min(value, excluded.value)";
+    const STEP: &str = "record a restore for the captures";
+    // The backup of an early release has no such table.
+    if !schema::columns(conn, "outboxd_captures").step(STEP)?.is_empty() {
+        conn.execute(SQL, (meta::BASELINE_RESTORED.name(), end)).step(STEP)?;
+    }
+    Ok(())
 }
 
 /// Runs `work` with the capture triggers suppressed. The inbox uses this while it applies events.

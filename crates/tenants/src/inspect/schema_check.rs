@@ -11,6 +11,7 @@ use crate::types::WithStats;
 use outboxd_capture as capture;
 use outboxd_capture::declared::Declarations;
 use outboxd_capture::inline::health::{self, CaptureProblem, SchemaStamp};
+use outboxd_capture::inline::reconcile::requests;
 use outboxd_capture::inline::{declared, sidecar};
 use outboxd_core::maintenance::dropped_tables;
 use outboxd_event::Millis;
@@ -72,7 +73,7 @@ pub(super) struct SchemaCheck {
 }
 
 impl SchemaCheck {
-    /// Returns when the daemon should restore missing objects or update captures, if there is a need.
+    /// Returns when the daemon should restore missing objects, or update or compare captures, if there is a need.
     pub(super) fn repair_at(&self) -> Option<Millis> {
         self.damaged_since.map(|since| (self.changed_at + DEBOUNCE).min(since + MAX_WAIT))
     }
@@ -107,11 +108,14 @@ impl Inspector<'_> {
             sidecar::save(conn);
         }
         let known = self.cache.schema.as_ref().filter(|known| known.stamp == stamp);
+        // The check of the captures below reports a record that cannot be read.
+        let needs_comparison = stamp.records > Some(0) && requests::has_work(conn).unwrap_or(false);
         // The record of a capture can be updated, and a lost one removed, without a change to the stamp.
         let is_final = |known: &&SchemaCheck| {
             known.updates_captures == updates_captures
                 && known.declarations == self.settings.declarations
                 && known.damaged_since.is_none()
+                && !needs_comparison
                 && (known.warnings.is_empty() || self.with_stats == WithStats::Never)
         };
         if let Some(known) = known.filter(is_final) {
@@ -131,7 +135,7 @@ impl Inspector<'_> {
                 checked => checked?,
             };
             let is_undeclared = declared::has_work(conn, &self.settings.declarations).unwrap_or(false);
-            (is_outdated || is_undeclared || !repair::missing(conn)?.is_empty(), warnings)
+            (is_outdated || is_undeclared || needs_comparison || !repair::missing(conn)?.is_empty(), warnings)
         } else {
             (false, vec![SchemaWarning::DroppedTables(dropped)])
         };

@@ -376,7 +376,7 @@ fn a_row_that_the_application_changes_after_the_comparison_keeps_its_own_event()
 }
 
 #[test]
-fn a_table_that_loses_its_triggers_during_the_comparison_is_reported() {
+fn a_table_that_loses_its_triggers_during_the_comparison_is_compared_later() {
     let shop = Shop::new();
     shop.prepare(true);
     shop.sql("DELETE FROM orders WHERE id = 1");
@@ -388,7 +388,8 @@ fn a_table_that_loses_its_triggers_during_the_comparison_is_reported() {
         Ok(())
     };
     shop.maintenance.finish(&Recorder::new(&migrate)).unwrap();
-    assert_eq!((shop.events(), shop.missed()), (vec![], vec!["orders".into()]));
+    assert_eq!(shop.events(), [""; 0]);
+    assert_eq!(shop.migrate(false, "SELECT 1").len(), 3);
 }
 
 #[test]
@@ -402,16 +403,17 @@ fn an_interrupted_comparison_is_finished_by_the_next_run_without_duplicates() {
     let stop = || if shop.events().is_empty() { Ok(()) } else { Err(StoreError::Refused("stop".into())) };
     assert!(shop.maintenance.finish(&Recorder::new(&stop)).is_err());
     assert!((1..ROWS).contains(&shop.events().len()), "the events take more than one transaction");
-    assert_eq!(shop.missed(), ["orders", "users"]);
+    assert!(is_unfinished(&shop.maintenance.database));
     assert_eq!(shop.migrate(false, "SELECT 1"), [""; 0]);
     assert_eq!(shop.events().len(), ROWS);
 }
 
 #[test]
-fn a_damaged_baseline_is_reported_and_an_incomplete_one_is_deleted() {
+fn a_damaged_baseline_is_reported() {
     let shop = Shop::new();
-    std::fs::write(shop.baseline(), "").unwrap();
+    marker::create(&shop.maintenance.database).unwrap();
     assert_eq!((shop.finish(), shop.missed()), (String::new(), vec![]));
+    shop.prepare(false);
     std::fs::write(shop.baseline(), [b'x'; 4096]).unwrap();
     assert!(shop.finish().contains("cannot be compared"));
     assert_eq!(shop.missed(), ["orders", "users"]);
@@ -429,14 +431,14 @@ fn the_baseline_of_a_tenant_is_not_applied_to_the_next_one() {
     std::fs::rename(&new.maintenance.database, &old.maintenance.database).unwrap();
     assert!(old.finish().contains("another source"));
     assert_eq!(old.events(), [""; 0]);
-    assert!(!old.baseline().exists());
+    assert!(!String::from_utf8_lossy(&std::fs::read(old.baseline()).unwrap()).contains(r#"{"id":2}"#));
 }
 
 #[test]
 fn only_one_process_finishes_a_comparison() {
     let shop = Shop::new();
     shop.prepare(false);
-    let claim = baseline::BaselineClaim::acquire(&shop.maintenance.database).unwrap();
+    let claim = MarkerClaim::acquire(&shop.maintenance.database).unwrap();
     let error = shop.maintenance.finish(&Recorder::new(&|| Ok(()))).unwrap_err();
     assert!(claim.is_some() && matches!(error, StoreError::Maintenance { .. }), "{error:?}");
 }

@@ -7,6 +7,7 @@ use serde::Deserialize;
 
 use outboxd_capture::declared::{SkippedTable, Survey};
 use outboxd_capture::external::admin::report::ExternalCaptures;
+use outboxd_capture::external::restore::returned;
 use outboxd_capture::inline::backfill::missed;
 use outboxd_capture::{CaptureOptions, Captures, Evidence, Image};
 use outboxd_copy::resync;
@@ -19,6 +20,8 @@ use outboxd_store::sqlite::statements::CachedStatements;
 pub struct CaptureStats {
     /// Tables that need a backfill.
     pub missed: Box<[String]>,
+    /// The erased rows that the comparison of an inline capture has found again.
+    pub erased_rows_returned: Box<[String]>,
     pub withheld: Box<[WithheldTable]>,
     /// Declared tables that are not captured.
     pub skipped: Box<[SkippedTable]>,
@@ -81,6 +84,7 @@ impl CaptureStats {
         let survey = Survey::read(conn).unwrap_or_default().unwrap_or_default();
         Ok(Self {
             missed: missed.into(),
+            erased_rows_returned: if external.is_some() { Box::default() } else { returned::list(conn)?.into() },
             is_resync_due: resync::is_due(conn)?,
             has_pattern: survey.has_pattern,
             skipped: survey.skipped.into(),

@@ -1,5 +1,5 @@
 //! Records which captured tables need a backfill, because some of their changes produced no event or an incomplete
-//! event.
+//! event, and no [comparison](crate::inline::reconcile) can find them.
 //!
 //! Each such *gap* is a row of `outboxd_meta`. The row's key holds the aggregate type, which survives a rename of the
 //! table. A backfill deletes the row in the transaction that writes the backfill's last event.
@@ -9,7 +9,6 @@ use rusqlite::{Connection, Row, Transaction};
 use outboxd_event::Millis;
 use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::{Result, Step};
-use outboxd_store::sqlite::sql_text::{literal, quote};
 use outboxd_store::sqlite::statements::CachedStatements;
 
 /// A table that missed changes.
@@ -48,21 +47,6 @@ pub(crate) fn mark_for_next_capture(
     let key = meta::MISSED.of(aggregate_type);
     let values = (key.name(), earlier.is_some(), earlier.and_then(|gap| gap.from));
     tx.execute_cached(SQL, values).map(drop).step("record the end of a capture")
-}
-
-/// Returns the statement with which a migration that creates the triggers of `table` records missed changes. If the
-/// table already has a capture and rows, the migration has rebuilt the table without events. The statement works in
-/// SQLite 3.35.
-pub(crate) fn statement(table: &str, aggregate_type: &str) -> String {
-    format!(
-        "INSERT INTO outboxd_meta (key, value)\n\
-         SELECT {}, json_object('from', NULL, 'to', strftime('%s', 'now') * 1000)\n\
-         FROM outboxd_captures WHERE table_name = {} AND EXISTS (SELECT 1 FROM {})\n\
-         ON CONFLICT (key) DO NOTHING",
-        literal(meta::MISSED.of(aggregate_type).name()),
-        literal(table),
-        quote(table)
-    )
 }
 
 /// Removes the gap of `table`, if there is a gap. The table must still be captured.

@@ -1,216 +1,278 @@
-//! The baseline file, which records what the consumers of each captured table know when maintenance starts.
+//! The baseline, which records what the receivers of each captured table know.
 //!
-//! `<db>.outboxd.baseline` is an SQLite database with the aggregate id, the key and a hash of each row. It is written
-//! in one transaction, so a file without a header belongs to a run that was killed before its command started.
+//! `<db>.outboxd.hashes` is an SQLite database with the aggregate id, the key and a hash of each row. It is a file of its
+//! own, so it outlives a restore of the database. A missing or damaged baseline is recorded again from the tables.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rusqlite::{Connection, OpenFlags};
-use rustix::fs::{FlockOperation, flock};
+use rusqlite::{Connection, ErrorCode, OpenFlags};
 use serde::{Deserialize, Serialize};
 
-use super::rows::{self, Members};
-use super::{borrowed, current_plan};
-use crate::common::plan::Image;
-use crate::inline::backfill::missed;
-use crate::inline::reconcile::Observer;
-use crate::inline::record::recorded;
-use outboxd_event::Seq;
-use outboxd_store::outbox::{generated_source, generation, origin};
-use outboxd_store::schema;
-use outboxd_store::sqlite::connection::{parent_dir, sidecar};
-use outboxd_store::sqlite::error::{Result, Step, StoreError, chain};
+use super::{ReconcileError, Result, rows};
+use outboxd_event::{Millis, Seq};
+use outboxd_store::sqlite::connection::sidecar;
 use outboxd_store::sqlite::lock_file;
+use outboxd_store::sqlite::sql_value::OwnedValue;
 use outboxd_store::sqlite::statements::CachedStatements;
-use outboxd_store::sqlite::values::text;
 
-pub(super) const STEP: &str = "use the baseline of the captured tables";
+/// The `user_version` of the file. The baseline of a maintenance in an earlier release has 0, and only the first two
+/// tables.
+const FORMAT: i64 = 1;
 
-/// `capture` is an index into [`BaselineHeader::captures`], and `key` comes from [`Members::select`]. A NULL hash means
-/// that the row's content is unknown.
-const TABLES: &str = "CREATE TABLE header (json TEXT);
-    CREATE TABLE known (capture INTEGER, id TEXT, key TEXT, hash INTEGER, PRIMARY KEY (capture, id)) WITHOUT ROWID";
+/// `capture` is an index into [`Header::captures`].
+///
+/// | Table | Rows |
+/// |---|---|
+/// | `known` | The rows that receivers have. `key` comes from [`rows::Members::select`], and a NULL `hash` means that the row's content is in doubt. `seq` is that of the row's last event, and `pass` that of the last comparison that has seen the row. `is_inbound` is not 0 if the inbox has written the row since, or has deleted it if `key` is NULL. It has the value of the last record of that. |
+/// | `deleted` | The deletions that some destination may not have yet |
+/// | `owed` | The events that a comparison has to write. `key` is as in `known` for a deletion, and the JSON of the key's values for a snapshot. |
+/// | `erased` | See [`super::erased`] |
+const TABLES: &str = "CREATE TABLE IF NOT EXISTS header (json TEXT);
+    CREATE TABLE IF NOT EXISTS known (capture INTEGER, id TEXT, key TEXT, hash INTEGER, PRIMARY KEY (capture, id))
+        WITHOUT ROWID;
+    ALTER TABLE known ADD COLUMN seq INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE known ADD COLUMN pass INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE known ADD COLUMN is_inbound INTEGER NOT NULL DEFAULT 0;
+    CREATE TABLE deleted (seq INTEGER PRIMARY KEY, capture INTEGER, id TEXT, key TEXT);
+    CREATE TABLE owed (capture INTEGER, id TEXT, is_snapshot INTEGER, key TEXT, UNIQUE (capture, id));
+    CREATE INDEX owed_order ON owed (capture, is_snapshot);
+    CREATE TABLE erased (name INTEGER PRIMARY KEY, at TEXT, seq INTEGER, restored_to INTEGER)";
 
-/// The state of the database when the baseline was saved.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct BaselineHeader {
-    pub(super) schema_changes: i64,
+/// A step holds the lock for a fraction of this.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How far the baseline has followed the database.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Header {
+    /// `None` in a new baseline, and in that of an early release.
+    pub(super) source: Option<String>,
+    /// The events up to here have been applied.
     pub(super) last_seq: Seq,
-    /// The id of the event at `last_seq`, unless it was pruned.
+    /// The id of the event at `last_seq`, unless it was deleted first.
     pub(super) last_event: Option<String>,
-    pub(super) captures: Vec<SavedCapture>,
-    /// Earlier releases did not save the source.
-    #[serde(default)]
-    source: Option<String>,
+    /// Every destination has finished the events up to here.
+    pub(super) settled: Seq,
+    /// After a restore, receivers may ignore the events up to here as outdated.
+    pub(super) doubted_until: Seq,
+    /// The `last_seq` before the latest restore.
+    pub(super) lost_until: Seq,
+    /// The last entry of the audit log that was searched for erasures.
+    pub(super) last_audit_id: i64,
+    /// The schema version for which `captures` was last brought up to date.
+    pub(super) surveyed: Option<i64>,
+    /// See [`rows::hash_function`].
+    hash_function: Option<i64>,
+    /// The place of a removed capture is empty.
+    pub(super) captures: Vec<Option<SavedCapture>>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct SavedCapture {
     pub(super) table: String,
     pub(super) aggregate_type: String,
-    pub(super) image: Image,
-    /// The names of the key columns in events.
-    pub(super) key: Vec<String>,
-    /// Whether the table had missed changes before the baseline was saved. The comparison cannot find those changes.
-    pub(super) was_missed: bool,
+    /// The names in events of the columns that the hashes cover, if all hashes cover the same ones.
+    pub(super) columns: Option<Vec<String>>,
+    /// The table has been read to its end. Earlier releases saved only such tables.
+    #[serde(default = "always")]
+    pub(super) is_complete: bool,
+    /// The end of the outbox when the capture was added. Its earlier events were not applied.
+    pub(super) added_at: Seq,
+    /// Some of those events may not have been delivered.
     pub(super) had_pending_events: bool,
+    pub(super) compared_at: Millis,
+    /// The number of the latest comparison.
+    pub(super) pass: i64,
+    /// The value of the latest [request](super::requests) for which a comparison was scheduled.
+    pub(super) request: Option<i64>,
+    /// Why a comparison has to begin, or to begin again.
+    pub(super) due: Option<Cause>,
+    /// Changes are missing that no comparison can find.
+    pub(super) needs_backfill: bool,
+    /// The baseline had the whole table before the restore that is being repaired.
+    pub(super) knows_lost_events: bool,
+    pub(super) comparison: Option<Comparison>,
+}
+
+fn always() -> bool {
+    true
+}
+
+/// Why a table is compared. If there are several causes, the last one here counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Cause {
+    /// Nothing is known to be missing. A change of the published columns alone causes no event.
+    Verification,
+    /// Changes may have had no event, or an incomplete one.
+    Gap,
+    /// The database has gone back in time. The inbox has too, and repeats its own changes.
+    Restore,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Phase {
+    Reading,
+    Writing,
+}
+
+/// A comparison in progress.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Comparison {
+    pub(super) cause: Cause,
+    pub(super) phase: Phase,
+    /// The names in events of the columns that are compared.
+    pub(super) columns: Vec<String>,
+    /// The end of the outbox when the comparison began.
+    pub(super) began_at: Seq,
+    /// The last row that was read.
+    pub(super) cursor: Vec<OwnedValue>,
+    pub(super) snapshots: u64,
+    pub(super) deletions: u64,
+    /// The names of the erased rows that have come back.
+    pub(super) erased_rows: Vec<String>,
+    pub(super) failure: Option<String>,
+}
+
+impl Header {
+    pub(super) fn captures(&self) -> impl Iterator<Item = (i64, &SavedCapture)> {
+        (0..).zip(&self.captures).filter_map(|(index, saved)| Some((index, saved.as_ref()?)))
+    }
+
+    pub(super) fn find(&self, aggregate_type: &str) -> Option<i64> {
+        self.captures().find(|(_, saved)| saved.aggregate_type == aggregate_type).map(|(index, _)| index)
+    }
+
+    /// # Panics
+    /// Panics unless `index` comes from [`Self::captures`] or [`Self::find`].
+    pub(super) fn capture(&mut self, index: i64) -> &mut SavedCapture {
+        self.captures[index as usize].as_mut().expect("the index is that of a capture")
+    }
+}
+
+impl SavedCapture {
+    /// Returns whether a comparison is reading rows or columns that the baseline lacks.
+    pub(super) fn has_new_rows_or_columns(&self) -> bool {
+        let is_new = |running: &Comparison| !self.is_complete || self.columns.as_ref() != Some(&running.columns);
+        self.comparison.as_ref().is_some_and(|running| running.phase == Phase::Reading && is_new(running))
+    }
+
+    pub(super) fn require_comparison(&mut self, cause: Cause) {
+        self.due = self.due.max(Some(cause));
+    }
 }
 
 pub fn path(database: &Path) -> PathBuf {
-    sidecar(database, ".outboxd.baseline")
+    sidecar(database, ".outboxd.hashes")
 }
 
-/// Saves the baseline from one snapshot of the database. A table that cannot be read is left out, with a warning.
-pub fn save(conn: &Connection, database: &Path, observer: &dyn Observer) -> Result<()> {
-    let path = path(database);
-    // Like a lock file, the baseline is accessible to the users who may write the database.
-    lock_file::open_lock_file(&path, database, true).map_err(|error| unusable(&path, &error))?;
-    let saved = open(&path).and_then(|baseline| write(conn, &baseline, observer));
-    if saved.is_err() {
-        let _ = delete(&path);
-    }
-    saved
+pub(super) fn database_path(conn: &Connection) -> Option<&Path> {
+    conn.path().filter(|path| !path.is_empty()).map(Path::new)
 }
 
-fn write(conn: &Connection, baseline: &Connection, observer: &dyn Observer) -> Result<()> {
-    const PENDING: &str = "SELECT DISTINCT +aggregate_type FROM outbox_events WHERE status = 'pending'";
-    let _snapshot = conn.unchecked_transaction().step(STEP)?;
-    baseline.execute_batch(&format!("BEGIN; {TABLES}")).step(STEP)?;
-    let missed = missed::list(conn)?;
-    let pending = conn.fetch_all(PENDING, [], |row| Ok(text(row, 0)?.into_owned())).step(STEP)?;
-    let mut insert = baseline.prepare("INSERT OR IGNORE INTO known VALUES (?1, ?2, ?3, ?4)").step(STEP)?;
-    let mut captures = Vec::new();
-    for (table, spec) in recorded(conn)? {
-        // The caller reports captures that have no working triggers.
-        let Some(plan) = current_plan(conn, &spec.aggregate_type)? else { continue };
-        let key: Vec<String> = plan.key_labels().into_iter().cloned().collect();
-        let index = captures.len() as i64;
-        let scanned = rows::scan(conn, &plan, observer, |row, members: &Members<'_>| {
-            insert.execute((index, borrowed(row, 0)?, members.select(&key), members.hash())).step(STEP).map(drop)
-        });
-        match scanned {
-            Ok(()) => captures.push(SavedCapture {
-                was_missed: missed.iter().any(|missed| missed.table == table),
-                had_pending_events: pending.contains(&spec.aggregate_type),
-                aggregate_type: spec.aggregate_type,
-                image: spec.image,
-                table,
-                key,
-            }),
-            Err(error @ StoreError::Sqlite(_)) => {
-                baseline.execute("DELETE FROM known WHERE capture = ?1", [index]).step(STEP)?;
-                observer.warn(&format!(
-                    "{table} will not be compared after the command, so changes that bypass its triggers get no \
-                     events: {}",
-                    chain(&error)
-                ));
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    let last_seq = generation::highest_seq(conn)?;
-    let last_event = event_id(conn, last_seq)?;
-    let source = Some(origin::source(conn)?);
-    let header = BaselineHeader { schema_changes: schema::cookie(conn)?, last_seq, last_event, captures, source };
-    let json = serde_json::to_string(&header).expect("a header has only strings as keys");
-    baseline.execute("INSERT INTO header VALUES (?1)", [json]).step(STEP)?;
-    baseline.execute_batch("COMMIT").step(STEP)
+/// Returns whether the database has a baseline.
+pub fn exists(conn: &Connection) -> bool {
+    database_path(conn).is_some_and(|database| path(database).symlink_metadata().is_ok())
 }
 
-impl BaselineHeader {
-    /// Returns true unless the outbox was dropped, emptied or restored since the baseline was saved.
-    pub(super) fn is_same_outbox(&self, conn: &Connection) -> Result<bool> {
-        Ok(event_id(conn, self.last_seq)? == self.last_event && generation::highest_seq(conn)? >= self.last_seq)
-    }
+/// Makes `file` the baseline of a database.
+pub fn import(file: &Path, database: &Path) -> io::Result<()> {
+    let journal = |file: &Path| sidecar(file, "-journal");
+    let target = path(database);
+    let _ = std::fs::remove_file(journal(&target));
+    let _ = std::fs::rename(journal(file), journal(&target));
+    std::fs::rename(file, target)
 }
 
-fn event_id(conn: &Connection, seq: Seq) -> Result<Option<String>> {
-    const SQL: &str = "SELECT event_id FROM outbox_events WHERE seq = ?1";
-    conn.fetch_optional(SQL, [seq], |row| Ok(text(row, 0)?.into_owned())).step(STEP)
+/// An open baseline, in a write transaction.
+#[derive(Debug)]
+pub(super) struct Baseline {
+    pub(super) file: Connection,
+    pub(super) header: Header,
+    stored_header: Header,
+    pub(super) database: PathBuf,
 }
 
-/// An exclusive claim on finishing the comparison, since several daemons may find the same baseline.
-pub struct BaselineClaim {
-    path: PathBuf,
-    _lock: Option<File>,
-}
-
-impl BaselineClaim {
-    /// Returns `None` if there is no baseline.
-    ///
-    /// # Errors
-    /// [`StoreError::Maintenance`] if another process has the claim.
-    pub fn acquire(database: &Path) -> Result<Option<Self>> {
+impl Baseline {
+    /// Returns `None` if there is no baseline, unless it may be created.
+    pub(super) fn open(database: &Path, may_create: bool) -> Result<Option<Self>> {
         let path = path(database);
-        let file = match lock_file::open_lock_file(&path, database, false) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            // `open` will fail too, and the tables are then recorded as having missed changes.
-            Err(_) => return Ok(Some(Self { path, _lock: None })),
-        };
-        if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
-            return Err(StoreError::Maintenance { pid: None });
+        // Closing a descriptor of the file would drop the locks that another thread holds through SQLite.
+        if path.symlink_metadata().is_err() {
+            if !may_create {
+                return Ok(None);
+            }
+            // Like a lock file, the baseline is accessible to the users who may write the database.
+            let created = lock_file::open_lock_file(&path, database, true);
+            created.map_err(|error| ReconcileError::File { path: path.clone(), why: error.to_string() })?;
         }
-        let is_deleted = file.metadata().is_ok_and(|found| found.nlink() == 0);
-        Ok((!is_deleted).then_some(Self { path, _lock: Some(file) }))
-    }
-
-    /// Opens the baseline in a transaction that is never committed, so that an interrupted comparison can start over.
-    /// Returns `None` if the baseline is incomplete.
-    pub(super) fn open(&self) -> Result<Option<(Connection, BaselineHeader)>> {
-        let baseline = open(&self.path)?;
-        baseline.execute_batch("BEGIN").step(STEP)?;
-        if !baseline.exists("SELECT 1 FROM sqlite_master", []).step(STEP)? {
-            return Ok(None);
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NOFOLLOW;
+        let file = Connection::open_with_flags(&path, flags)
+            .map_err(|error| ReconcileError::File { path, why: error.to_string() })?;
+        file.busy_timeout(BUSY_TIMEOUT)?;
+        file.execute_batch("PRAGMA cache_size = -8192; PRAGMA secure_delete = ON; BEGIN IMMEDIATE")?;
+        match file.pragma_query_value(None, "user_version", |row| row.get(0))? {
+            FORMAT => {}
+            0 => file.execute_batch(&format!("{TABLES}; PRAGMA user_version = {FORMAT}"))?,
+            _ => return Err(ReconcileError::Damaged),
         }
-        let json: String = baseline.fetch_one("SELECT json FROM header", [], |row| row.get(0)).step(STEP)?;
-        let header = serde_json::from_str(&json).map_err(|error| unusable(&self.path, &error))?;
-        Ok(Some((baseline, header)))
-    }
-
-    /// Returns whether the baseline belongs to an earlier database that had the same path as `conn`.
-    pub fn is_of_other_database(&self, conn: &Connection) -> Result<bool> {
-        // The comparison reports a baseline that cannot be read.
-        let Ok(Some((_, header))) = self.open() else { return Ok(false) };
-        match header.source {
-            Some(saved) => Ok(!generated_source::is_same_database(&origin::source(conn)?, &saved)),
-            // A baseline from an earlier release has no source. A different database has no record of the maintenance
-            // in its audit log. A restored backup has no such record either, but a backup has published events.
-            None => Ok(!has_started_maintenance(conn)? && !origin::may_have_published(conn)?),
+        let json: Option<String> = file.fetch_optional("SELECT json FROM header", [], |row| row.get(0))?;
+        let stored_header: Header =
+            serde_json::from_str(json.as_deref().unwrap_or("{}")).map_err(|_| ReconcileError::Damaged)?;
+        let mut header = stored_header.clone();
+        if header.hash_function.replace(rows::hash_function()) != header.hash_function {
+            header.captures.iter_mut().flatten().for_each(|saved| saved.columns = None);
+            header.surveyed = None;
         }
+        Ok(Some(Self { file, header, stored_header, database: database.into() }))
     }
 
-    pub fn delete(self) -> Result<()> {
-        delete(&self.path).map_err(|error| unusable(&self.path, &error))
+    /// Forgets the rows of a capture, and the capture.
+    pub(super) fn remove(&mut self, index: i64) -> Result<()> {
+        for table in ["known", "deleted", "owed"] {
+            self.file.execute(&format!("DELETE FROM {table} WHERE capture = ?1"), [index])?;
+        }
+        self.header.captures[index as usize] = None;
+        Ok(())
+    }
+
+    /// Forgets everything.
+    pub(super) fn clear(&mut self) -> Result<()> {
+        self.header = Header { hash_function: self.header.hash_function, ..Header::default() };
+        Ok(self.file.execute_batch("DELETE FROM known; DELETE FROM deleted; DELETE FROM owed; DELETE FROM erased")?)
+    }
+
+    /// Commits the changes. A baseline whose last capture has been removed is deleted.
+    pub(super) fn commit(self) -> Result<()> {
+        if !self.header.captures.is_empty() && self.header.captures().next().is_none() {
+            return delete(&self.database);
+        }
+        if self.header != self.stored_header {
+            let json = serde_json::to_string(&self.header).expect("a header has only strings as keys");
+            self.file.execute("DELETE FROM header", [])?;
+            self.file.execute("INSERT INTO header VALUES (?1)", [json])?;
+        }
+        Ok(self.file.execute_batch("COMMIT")?)
     }
 }
 
-/// Returns whether the audit log has a maintenance that was started and not finished.
-fn has_started_maintenance(conn: &Connection) -> Result<bool> {
-    const SQL: &str =
-        "SELECT detail IS 'started' FROM outboxd_audit WHERE verb = 'maintenance' ORDER BY id DESC LIMIT 1";
-    Ok(conn.fetch_optional(SQL, [], |row| row.get(0)).step(STEP)? == Some(true))
+/// Deletes the baseline if `error` shows that it is damaged, and returns the error to report.
+pub(super) fn delete_if_damaged(database: &Path, error: ReconcileError) -> ReconcileError {
+    let is_damaged = match &error {
+        ReconcileError::Baseline(cause) => {
+            matches!(cause.sqlite_error_code(), Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
+        }
+        other => matches!(other, ReconcileError::Damaged),
+    };
+    if is_damaged { delete(database).err().unwrap_or(ReconcileError::Damaged) } else { error }
 }
 
-fn open(path: &Path) -> Result<Connection> {
-    let conn = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NOFOLLOW);
-    let conn = conn.step(STEP)?;
-    conn.busy_timeout(Duration::ZERO).step(STEP)?;
-    // A commit deletes the journal, and EXTRA syncs the directory after that.
-    conn.execute_batch("PRAGMA cache_size = -8192; PRAGMA synchronous = EXTRA").step(STEP)?;
-    Ok(conn)
-}
-
-fn delete(path: &Path) -> io::Result<()> {
-    std::fs::remove_file(path)?;
-    let _ = std::fs::remove_file(sidecar(path, "-journal"));
-    File::open(parent_dir(path))?.sync_all()
-}
-
-fn unusable(path: &Path, error: &dyn std::fmt::Display) -> StoreError {
-    StoreError::Unsuitable { path: path.into(), why: error.to_string() }
+fn delete(database: &Path) -> Result<()> {
+    let path = path(database);
+    let _ = std::fs::remove_file(sidecar(&path, "-journal"));
+    std::fs::remove_file(&path).map_err(|error| ReconcileError::File { path, why: error.to_string() })
 }

@@ -1,311 +1,302 @@
 //! Writes events for the rows of captured tables that changed without producing a complete event.
 //!
-//! Consumers know a row from its last event since the [`baseline`] was saved, or else from its state in the baseline.
-//! Reconciliation applies those events to the baseline and compares the result with the tables, all in one database
-//! snapshot. It then uses short transactions to write a deletion event for each missing row and a snapshot event for
-//! each row that differs.
+//! The [`baseline`] has a hash of each row as the receivers know it, and follows the events of the outbox. A comparison
+//! of a table with the baseline writes a deletion event for each missing row, and then a snapshot event for each row
+//! that differs. Each of these events states what the table has when it is written, so an error in the baseline can cause
+//! a redundant event but never a wrong one.
 //!
-//! The triggers are reinstalled first. A row that the application changes after the snapshot therefore has its own
-//! event, and is skipped. The events that are written here are applied to the baseline like any other events, so an
-//! interrupted run resumes where it stopped.
+//! | Module | Purpose |
+//! |---|---|
+//! | [`baseline`] | The file, and the state of each capture |
+//! | [`requests`], [`inbound`] | What the database records for the baseline: gaps, restores and the inbox's changes |
+//! | `follow`, `erased` | Apply events, those records and erasures to the baseline |
+//! | `schedule` | Decides which tables are compared |
+//! | `rows`, `compare` | Read the rows of a table, and find those that differ |
+//! | `job` | The writes to the database |
+//!
+//! The work proceeds in [steps](step). A step reads one snapshot of the database and commits its progress to the baseline,
+//! so the work can stop at any point. The triggers are in place during a comparison. A row that the application changes
+//! meanwhile therefore has its own event, and is skipped.
 
 pub mod baseline;
+mod compare;
+mod erased;
+mod follow;
+pub mod inbound;
+mod job;
+pub mod requests;
 mod rows;
+mod schedule;
 
-use std::cell::RefCell;
-use std::path::Path;
-use std::time::Instant;
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
 
-use rusqlite::types::ToSqlOutput;
-use rusqlite::{Connection, Row, params_from_iter};
+use rusqlite::Connection;
 
-use super::backfill::missed;
-use super::emit::EventQuery;
 use super::installed::InstalledTriggers;
-use crate::common::plan::{Image, TriggerPlan};
+use crate::common::plan::TriggerPlan;
 use crate::common::table::{self, split_rejection};
 use crate::inline::record::recorded;
-use baseline::{BaselineClaim, BaselineHeader, SavedCapture};
-use outboxd_event::Seq;
-use outboxd_store::outbox::generation;
-use outboxd_store::schema;
-use outboxd_store::sqlite::connection::{self, Synchronous};
-use outboxd_store::sqlite::error::{Result, Step, StoreError, chain};
-use outboxd_store::sqlite::sql_text::literal;
-use outboxd_store::sqlite::statements::CachedStatements;
-use outboxd_store::sqlite::values::as_text;
-use outboxd_store::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
-use outboxd_store::sqlite::writes::yielder::Yielder;
-use rows::Members;
+use baseline::{Baseline, Cause, Phase};
+pub use job::{Job, JobOutcome, JobProgress};
+use outboxd_event::Millis;
+use outboxd_store::outbox::origin;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Step, StoreError};
 
-const STEP: &str = "write events for the rows that changed";
+const STEP: &str = "compare the captured tables with their events";
 
-/// The event types of a capture, after the aggregate type and a dot. The application may write others.
-const EVENT_SUFFIXES: [&str; 4] = ["created", "updated", "deleted", "snapshot"];
+/// A failure of the baseline is kept apart from those of the database, which may stop the daemon.
+#[derive(Debug, thiserror::Error)]
+pub enum ReconcileError {
+    #[error(transparent)]
+    Database(#[from] StoreError),
+    #[error("cannot use the row hashes of the captured tables")]
+    Baseline(#[from] rusqlite::Error),
+    #[error("cannot use {}: {why}", path.display())]
+    File { path: PathBuf, why: String },
+    #[error("the row hashes of the captured tables were damaged, so they are recorded again")]
+    Damaged,
+}
 
-/// Compares every table of the baseline, and updates its record of missed changes. `database` is a canonical path.
-///
-/// # Errors
-/// Returns an error of the observer, [`StoreError::Busy`], or an error that concerns all tables. Any other error that
-/// concerns one table is reported as a warning.
-pub fn run(conn: &Connection, database: &Path, claim: &BaselineClaim, observer: &dyn Observer) -> Result<()> {
-    let Some((baseline, header)) = claim.open()? else { return Ok(()) };
-    let snapshot = conn.unchecked_transaction().step(STEP)?;
-    let comparison = Comparison {
-        is_same_outbox: header.is_same_outbox(&snapshot)?,
-        last_seq: generation::highest_seq(&snapshot)?,
-        schema_changes: schema::cookie(&snapshot)?,
-        yielder: Yielder::new(database),
-        pacer: RefCell::default(),
-        baseline,
-        header,
-        observer,
-    };
-    comparison.apply_events(&snapshot)?;
-    let mut tables = Vec::new();
-    for (index, saved) in (0..).zip(&comparison.header.captures) {
-        match current_plan(&snapshot, &saved.aggregate_type)? {
-            Some(plan) => tables.push((comparison.find_changes(&snapshot, index, &plan), index, saved, plan)),
-            None => observer.warn(&format!(
-                "{} cannot be compared with its rows before the maintenance, so changes that bypassed its triggers get \
-                 no events",
-                saved.table
-            )),
+impl ReconcileError {
+    /// Returns whether the same work may succeed later without any action.
+    pub fn is_temporary(&self) -> bool {
+        match self {
+            Self::Database(error) => error.is_outage() || matches!(error, StoreError::Busy(_) | StoreError::Crashed(_)),
+            Self::Baseline(error) => error.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseBusy),
+            Self::File { .. } | Self::Damaged => false,
         }
     }
-    drop(snapshot);
-    for (found, index, saved, plan) in tables {
-        let written = found.and_then(|()| {
-            connection::set_synchronous(conn, Synchronous::Normal)?;
-            comparison.write_events(conn, index, &plan)
-        });
-        connection::set_synchronous(conn, Synchronous::Full)?;
-        comparison.record_result(conn, saved, &plan.table, written)?;
+}
+
+pub type Result<T> = std::result::Result<T, ReconcileError>;
+
+/// What one step may do.
+#[derive(Clone, Copy, Debug)]
+pub struct StepSettings {
+    pub now: Millis,
+    pub budget: Duration,
+    /// A table that was last compared before this time is compared again.
+    pub verify_before: Option<Millis>,
+    /// False while the version counters may be too low, as after a restore.
+    pub may_write_events: bool,
+}
+
+/// What follows a step and its job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Next {
+    /// Nothing, until the database changes.
+    #[default]
+    Idle,
+    /// Another step, which receivers may be waiting for.
+    Urgent,
+    /// Another step, which can wait.
+    Routine,
+}
+
+/// The result of a step.
+#[derive(Debug, Default)]
+pub struct Stepped {
+    /// Run the job, and pass its outcome to the next step.
+    pub job: Option<Job>,
+    pub next: Next,
+    pub finished: Vec<ComparisonReport>,
+}
+
+/// The result of a comparison.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ComparisonReport {
+    pub table: String,
+    pub snapshots: u64,
+    pub deletions: u64,
+    /// The erased rows that have come back, and have no event.
+    pub erased_rows: usize,
+    /// Why the table could not be read, or its events could not be written.
+    pub failure: Option<String>,
+    /// The table was recorded as having missed changes.
+    pub needs_backfill: bool,
+}
+
+/// One snapshot of the database, and a transaction of the baseline.
+struct Session<'a> {
+    conn: &'a Connection,
+    baseline: Baseline,
+    deadline: Option<Instant>,
+    /// By aggregate type.
+    plans: HashMap<String, Option<Rc<TriggerPlan>>>,
+    /// The records of the database that the baseline has taken over.
+    applied: Vec<requests::Record>,
+}
+
+/// The result of some work whose changes to the baseline are not committed yet. Drop it if the snapshot that it has read
+/// may have been inconsistent.
+#[derive(Debug)]
+#[must_use]
+pub struct Uncommitted<T> {
+    baseline: Option<Baseline>,
+    output: T,
+}
+
+impl<T> Uncommitted<T> {
+    pub fn commit(self) -> Result<T> {
+        if let Some(baseline) = self.baseline {
+            let database = baseline.database.clone();
+            baseline.commit().map_err(|error| baseline::delete_if_damaged(&database, error))?;
+        }
+        Ok(self.output)
     }
-    Ok(())
+}
+
+impl<'a> Session<'a> {
+    /// Runs `work`, or returns the default if there is no baseline. A damaged baseline is deleted.
+    fn run<T: Default>(
+        conn: &'a Connection,
+        may_create: bool,
+        budget: Option<Duration>,
+        work: impl FnOnce(&mut Self) -> Result<T>,
+    ) -> Result<Uncommitted<T>> {
+        let nothing = || Uncommitted { baseline: None, output: T::default() };
+        let Some(database) = baseline::database_path(conn) else { return Ok(nothing()) };
+        let attempt = || {
+            let Some(baseline) = Baseline::open(database, may_create)? else { return Ok(nothing()) };
+            // The snapshot begins after the baseline is locked. An earlier one could look like a restored database.
+            let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(STEP)?;
+            let deadline = budget.map(|budget| Instant::now() + budget);
+            let mut session = Self { conn, baseline, deadline, plans: HashMap::new(), applied: Vec::new() };
+            let output = work(&mut session)?;
+            Ok(Uncommitted { baseline: Some(session.baseline), output })
+        };
+        attempt().map_err(|error| baseline::delete_if_damaged(database, error))
+    }
+
+    fn is_out_of_time(&self) -> bool {
+        self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
+    }
+
+    /// Returns the [`current_plan`] of an aggregate type.
+    fn plan(&mut self, aggregate_type: &str) -> Result<Option<Rc<TriggerPlan>>> {
+        if !self.plans.contains_key(aggregate_type) {
+            let plan = current_plan(self.conn, aggregate_type)?;
+            self.plans.insert(aggregate_type.into(), plan.map(Rc::new));
+        }
+        Ok(self.plans[aggregate_type].clone())
+    }
+
+    fn step(&mut self, settings: StepSettings, outcome: Option<&JobOutcome>) -> Result<Stepped> {
+        self.check_source()?;
+        self.survey()?;
+        let mut stepped = Stepped { next: Next::Urgent, ..Stepped::default() };
+        if let Some(outcome) = outcome {
+            stepped.finished.extend(self.record_outcome(outcome, settings.now)?);
+        }
+        let mut action = None;
+        if self.follow()? {
+            self.schedule(settings.verify_before)?;
+            action = self.advance_comparisons(settings, &mut stepped)?;
+        }
+        if stepped.next == Next::Idle {
+            self.applied.extend(requests::Record::read(self.conn, meta::BASELINE_UNFINISHED.name())?);
+        }
+        stepped.job = Job::new(std::mem::take(&mut self.applied), action);
+        Ok(stepped)
+    }
+
+    /// Continues the comparisons, the urgent ones first, until the deadline or until one has something to write.
+    fn advance_comparisons(&mut self, settings: StepSettings, stepped: &mut Stepped) -> Result<Option<job::Action>> {
+        let mut running = Vec::new();
+        for (index, saved) in self.baseline.header.captures() {
+            let Some(comparison) = &saved.comparison else { continue };
+            let is_routine = comparison.cause == Cause::Verification && !saved.has_new_rows_or_columns();
+            running.push((is_routine, index, comparison.phase, saved.aggregate_type.clone()));
+        }
+        running.sort_by_key(|(is_routine, index, ..)| (*is_routine, *index));
+        stepped.next = Next::Idle;
+        let mut has_read = false;
+        for (is_routine, index, phase, aggregate_type) in running {
+            let Some(plan) = self.plan(&aggregate_type)? else { continue };
+            let may_read = !has_read || !self.is_out_of_time();
+            has_read |= phase == Phase::Reading;
+            let is_read = phase == Phase::Writing || may_read && self.compare_rows(index, &plan)?;
+            if !is_read {
+                stepped.next = if is_routine { Next::Routine } else { Next::Urgent };
+                return Ok(None);
+            }
+            let action = self.next_action(index, &plan)?;
+            if action.is_empty() {
+                stepped.finished.extend(self.finish(&action, settings.now));
+            } else if settings.may_write_events {
+                stepped.next = Next::Urgent;
+                return Ok(Some(action));
+            } else {
+                stepped.next = Next::Routine;
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Does the next part of the work. `outcome` is that of the previous step's job. `conn` is only read.
+pub fn step(conn: &Connection, settings: StepSettings, outcome: Option<&JobOutcome>) -> Result<Uncommitted<Stepped>> {
+    Session::run(conn, requests::has_captures(conn)?, Some(settings.budget), |session| session.step(settings, outcome))
+}
+
+/// Applies the events and erasures to the baseline, if there is one. Call it before events are deleted.
+pub fn catch_up(conn: &Connection, budget: Option<Duration>) -> Result<Uncommitted<()>> {
+    Session::run(conn, false, budget, |session| {
+        session.check_source()?;
+        session.follow().map(drop)
+    })
+}
+
+/// Brings the baseline up to date, and reads the tables that it lacks. Writes nothing to the database.
+///
+/// `check` is called between the steps, and can stop them.
+pub fn save(conn: &Connection, check: impl Fn() -> std::result::Result<(), StoreError>) -> Result<()> {
+    const BUDGET: Duration = Duration::from_millis(250);
+    let has_more = |session: &mut Session<'_>| {
+        session.check_source()?;
+        session.survey()?;
+        Ok(!session.follow_events_and_erasures()? || !session.read_new_tables()?)
+    };
+    while Session::run(conn, requests::has_captures(conn)?, Some(BUDGET), has_more)?.commit()? {
+        check()?;
+    }
+    catch_up(conn, None)?.commit()
+}
+
+/// What the baseline knows about a database after a maintenance.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Coverage {
+    /// The baseline was that of an earlier database at the same path, and has been emptied.
+    pub is_other_database: bool,
+    /// The table and the aggregate type of each capture whose rows the baseline has.
+    pub captures: Vec<(String, String)>,
+}
+
+/// Like [`catch_up`], after a maintenance. If the source is new, the database is the same although its source is not.
+pub fn resume(conn: &Connection, is_source_new: bool) -> Result<Coverage> {
+    let work = |session: &mut Session<'_>| {
+        if is_source_new {
+            session.baseline.header.source = Some(origin::source(conn)?);
+        }
+        let is_other_database = !session.check_source()?;
+        session.follow()?;
+        let complete = session.baseline.header.captures().filter(|(_, saved)| saved.is_complete);
+        let captures = complete.map(|(_, saved)| (saved.table.clone(), saved.aggregate_type.clone())).collect();
+        Ok(Coverage { is_other_database, captures })
+    };
+    Session::run(conn, false, None, work)?.commit()
 }
 
 /// Returns the plan of the capture with this aggregate type, if its triggers are in place.
-fn current_plan(conn: &Connection, aggregate_type: &str) -> Result<Option<TriggerPlan>> {
+pub fn current_plan(conn: &Connection, aggregate_type: &str) -> std::result::Result<Option<TriggerPlan>, StoreError> {
     let capture = recorded(conn)?.into_iter().find(|(_, spec)| spec.aggregate_type == aggregate_type);
     let Some((name, spec)) = capture else { return Ok(None) };
     let Ok(plan) = split_rejection(table::trigger_plan(conn, &name, &spec, TriggerPlan::triggers))? else {
         return Ok(None);
     };
     Ok(InstalledTriggers::read(conn, &name)?.matches(&plan).then_some(plan))
-}
-
-/// Returns a column as a parameter. Unlike a `String`, it may hold invalid UTF-8.
-fn borrowed<'a>(row: &'a Row<'_>, index: usize) -> Result<ToSqlOutput<'a>> {
-    row.get_ref(index).map(ToSqlOutput::Borrowed).step(baseline::STEP)
-}
-
-/// Returns the columns from `first` on as parameters.
-fn borrowed_from<'a>(row: &'a Row<'_>, first: usize) -> Result<Vec<ToSqlOutput<'a>>> {
-    (first..row.as_ref().column_count()).map(|index| borrowed(row, index)).collect()
-}
-
-struct Comparison<'a> {
-    baseline: Connection,
-    header: BaselineHeader,
-    yielder: Yielder,
-    pacer: RefCell<Pacer>,
-    observer: &'a dyn Observer,
-    /// False if the outbox was dropped, emptied or restored since the baseline was saved. The events in the outbox may
-    /// then be older than what consumers know.
-    is_same_outbox: bool,
-    /// The end of the outbox in the snapshot.
-    last_seq: Seq,
-    schema_changes: i64,
-}
-
-/// The numbers of events that were written for one table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct EventCounts {
-    deletions: usize,
-    snapshots: usize,
-}
-
-impl Comparison<'_> {
-    /// Applies the events that were written since the baseline was saved.
-    fn apply_events(&self, conn: &Connection) -> Result<()> {
-        const EVENTS: &str = "SELECT aggregate_type, aggregate_id, event_type, payload_json FROM outbox_events
-            WHERE seq > ?1 ORDER BY seq";
-        const DELETE: &str = "DELETE FROM known WHERE capture = ?1 AND id = ?2";
-        const UPSERT: &str = "INSERT INTO known VALUES (?1, ?2, ?3, ?4)
-            ON CONFLICT DO UPDATE SET key = coalesce(excluded.key, key), hash = excluded.hash";
-        let mut statement = conn.prepare(EVENTS).step(STEP)?;
-        let after = if self.is_same_outbox { self.header.last_seq } else { 0 };
-        let mut events = statement.query([after]).step(STEP)?;
-        let mut count = 0_u64;
-        while let Some(event) = events.next().step(STEP)? {
-            if count.is_multiple_of(rows::CHECK_INTERVAL) {
-                self.observer.check()?;
-            }
-            count += 1;
-            let [aggregate_type, event_type, payload] = [0, 2, 3].map(|index| as_text(event.get_ref_unwrap(index)));
-            let capture =
-                (0_i64..).zip(&self.header.captures).find(|(_, saved)| saved.aggregate_type == aggregate_type);
-            let verb = event_type.strip_prefix(&*aggregate_type).and_then(|rest| rest.strip_prefix('.'));
-            let (Some((index, saved)), Some(verb)) = (capture, verb.filter(|verb| EVENT_SUFFIXES.contains(verb)))
-            else {
-                continue;
-            };
-            let id = borrowed(event, 1)?;
-            if verb == "deleted" && self.is_same_outbox {
-                self.baseline.execute_cached(DELETE, (index, id)).step(baseline::STEP)?;
-                continue;
-            }
-            let row = Members::of_event(&payload, saved.image);
-            let key = row.as_ref().and_then(|row| row.select(&saved.key));
-            let is_content_known = self.is_same_outbox && saved.image != Image::Key;
-            let hash = if is_content_known { row.map(|row| row.hash()) } else { None };
-            self.baseline.execute_cached(UPSERT, (index, id, key, hash)).step(baseline::STEP)?;
-        }
-        Ok(())
-    }
-
-    /// Fills two tables in the baseline file: `seen` with the ids of all rows, and `changed` with the keys of the rows
-    /// that differ from the baseline.
-    fn find_changes(&self, conn: &Connection, index: i64, plan: &TriggerPlan) -> Result<()> {
-        const STEP: &str = baseline::STEP;
-        let key: Vec<String> = (1..=plan.key.len()).map(|i| format!("k{i}")).collect();
-        let tables = format!(
-            "CREATE TABLE seen{index} (id TEXT PRIMARY KEY) WITHOUT ROWID; CREATE TABLE changed{index} (id, {})",
-            key.join(", ")
-        );
-        self.baseline.execute_batch(&tables).step(STEP)?;
-        let prepare = |sql: String| self.baseline.prepare(&sql).step(STEP);
-        let mut see = prepare(format!("INSERT OR IGNORE INTO seen{index} VALUES (?1)"))?;
-        let mut add = prepare(format!("INSERT INTO changed{index} VALUES (?{})", ", ?".repeat(key.len())))?;
-        // With `--image key`, an event does not contain the row. The event can be trusted to be the row's last change
-        // only if the triggers were installed the whole time.
-        let trusts_events =
-            plan.image == Image::Key && self.is_same_outbox && self.schema_changes == self.header.schema_changes;
-        let mut is_known = prepare(format!(
-            "SELECT 1 FROM known WHERE capture = {index} AND id = ?1 AND coalesce(hash = ?2, {trusts_events})"
-        ))?;
-        rows::scan(conn, plan, self.observer, |row, members| {
-            let id = borrowed(row, 0)?;
-            // Two keys can have the same id, such as 1 and '1'. The first row counts, as in the baseline.
-            if see.execute([&id]).step(STEP)? == 1 && !is_known.exists((&id, members.hash())).step(STEP)? {
-                add.execute(params_from_iter([id].into_iter().chain(borrowed_from(row, 2)?))).step(STEP)?;
-            }
-            Ok(())
-        })
-    }
-
-    /// Writes the events for one table. The deletions come first, so that a consumer never sees a unique value twice
-    /// after the value has moved to another row.
-    fn write_events(&self, conn: &Connection, index: i64, plan: &TriggerPlan) -> Result<EventCounts> {
-        let types = EVENT_SUFFIXES.map(|verb| plan.event_type(verb)).join(", ");
-        let has_no_newer_event = format!(
-            "NOT EXISTS (SELECT 1 FROM outbox_events WHERE aggregate_type = {} AND aggregate_id = ?1 AND +seq > {} \
-             AND event_type IN ({types}))",
-            literal(&plan.aggregate_type),
-            self.last_seq
-        );
-        let statements = |verb, data, source| {
-            plan.emit(&[EventQuery { id: "?1".into(), event_type: plan.event_type(verb), data, source }])
-        };
-
-        let gone = format!(
-            "SELECT id, substr(key, 1, split - 1), nullif(substr(key, split + 1), '')
-            FROM (SELECT *, instr(key || char(10), char(10)) AS split FROM known)
-            WHERE capture = {index} AND key IS NOT NULL AND id NOT IN (SELECT id FROM seen{index})"
-        );
-        let source = format!("FROM (SELECT ?2 AS json, ?3 AS types) AS r WHERE {has_no_newer_event}");
-        let delete = statements("deleted", plan.deleted_data("r.json", "r.types"), source);
-        let deletions = self.write_each(conn, plan, &gone, &delete)?;
-
-        let key: Vec<String> = (2..plan.key.len() + 2).map(|i| format!("?{i}")).collect();
-        let source = format!("{} AND {has_no_newer_event}", plan.row(&key));
-        let snapshot = statements("snapshot", plan.snapshot_data(), source);
-        let snapshots = self.write_each(conn, plan, &format!("SELECT * FROM changed{index}"), &snapshot)?;
-        Ok(EventCounts { deletions, snapshots })
-    }
-
-    /// Runs the statements of [`TriggerPlan::emit`] for each row of a query on the baseline file. Returns the number of
-    /// events.
-    fn write_each(
-        &self,
-        conn: &Connection,
-        plan: &TriggerPlan,
-        query: &str,
-        statements: &[String; 2],
-    ) -> Result<usize> {
-        let mut query = self.baseline.prepare(query).step(baseline::STEP)?;
-        let mut rows = query.query([]).step(baseline::STEP)?;
-        let mut next = rows.next().step(baseline::STEP)?;
-        let mut written = 0;
-        while next.is_some() {
-            self.observer.check()?;
-            let tx = self.yielder.begin(conn)?;
-            let locked_at = Instant::now();
-            if schema::cookie(&tx)? != self.schema_changes
-                && current_plan(&tx, &plan.aggregate_type)?.as_ref() != Some(plan)
-            {
-                return Err(StoreError::Conflict("its schema changed during the comparison".into()));
-            }
-            let start = Instant::now();
-            while let Some(row) = next {
-                let values = borrowed_from(row, 0)?;
-                tx.execute_cached(&statements[0], params_from_iter(&values)).step(STEP)?;
-                written += tx.execute_cached(&statements[1], params_from_iter(&values)).step(STEP)?;
-                next = rows.next().step(baseline::STEP)?;
-                if start.elapsed() >= TIME_BUDGET {
-                    break;
-                }
-            }
-            tx.commit().step(STEP)?;
-            self.yielder.finish();
-            std::thread::sleep(self.pacer.borrow_mut().pause_after(locked_at.elapsed()));
-        }
-        Ok(written)
-    }
-
-    /// Reports the result for a table, and sets or clears its record of missed changes.
-    fn record_result(
-        &self,
-        conn: &Connection,
-        saved: &SavedCapture,
-        table: &str,
-        written: Result<EventCounts>,
-    ) -> Result<()> {
-        let is_complete = match written {
-            Ok(EventCounts { deletions, snapshots }) => {
-                if deletions + snapshots > 0 {
-                    self.observer
-                        .info(&format!("{table}: wrote events for {snapshots} changed and {deletions} deleted rows"));
-                }
-                self.is_same_outbox || !saved.had_pending_events
-            }
-            Err(error @ StoreError::Busy(_)) => return Err(error),
-            Err(error) => {
-                self.observer.check()?;
-                self.observer
-                    .warn(&format!("could not write the events for the changed rows of {table}: {}", chain(&error)));
-                false
-            }
-        };
-        let tx = self.yielder.begin(conn)?;
-        if !is_complete {
-            missed::mark(&tx, table, None)?;
-        } else if !saved.was_missed {
-            missed::clear(&tx, table)?;
-        }
-        tx.commit().step(STEP)?;
-        self.yielder.finish();
-        Ok(())
-    }
-}
-
-/// Receives the messages for the operator, and decides when to stop.
-pub trait Observer {
-    fn info(&self, message: &str);
-
-    fn warn(&self, message: &str);
-
-    /// Called regularly during long work. An error stops the work and leaves it unfinished.
-    fn check(&self) -> Result<()>;
 }

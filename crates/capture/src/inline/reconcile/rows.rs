@@ -1,94 +1,218 @@
 //! Renders stored rows as their triggers would, so that they can be compared with events.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::{Duration, Instant};
 
-use rusqlite::{Connection, Row};
+use rusqlite::{Connection, Row, params_from_iter};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
 use serde_json::value::RawValue;
 
+use crate::common::cursor::{key_order, rows_with_key};
 use crate::common::metadata::row_types;
-use crate::common::plan::{Image, TriggerPlan};
-use crate::inline::reconcile::Observer;
-use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use crate::common::plan::{Image, TriggerPlan, split_id};
+use crate::common::row_lookup::RowLookup;
+use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::table_info;
 use outboxd_store::sqlite::values::text;
 
-/// Rows between two calls of [`Observer::check`].
-pub(super) const CHECK_INTERVAL: u64 = 1_024;
+const STEP: &str = "read the rows of a captured table";
+
+/// The limits of one chunk of rows.
+const CHUNK_ROWS: usize = 1_024;
+const CHUNK_TIME: Duration = Duration::from_millis(20);
+
+/// A JSON string, which is copied only if it has escapes.
+#[derive(Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+struct Label<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// The members of a JSON object, unparsed, so that no number is rounded.
-type Object<'a> = BTreeMap<String, &'a RawValue>;
+type Object<'a> = BTreeMap<Label<'a>, &'a RawValue>;
 
-fn object<'a>(parent: &Object<'a>, name: &str) -> Option<Object<'a>> {
-    serde_json::from_str(parent.get(name)?.get()).ok()
+#[derive(Deserialize)]
+struct Payload<'a> {
+    #[serde(borrow)]
+    data: Object<'a>,
+    #[serde(borrow)]
+    capture: CaptureMember<'a>,
+}
+
+#[derive(Debug, Deserialize)]
+struct CaptureMember<'a> {
+    #[serde(borrow)]
+    key: Vec<Label<'a>>,
+    #[serde(default)]
+    image: Image,
+    #[serde(borrow, default)]
+    types: Object<'a>,
+    #[serde(default)]
+    omitted: Vec<IgnoredAny>,
 }
 
 /// The columns of a row in an event.
 #[derive(Debug)]
 pub(super) struct Members<'a> {
     values: Object<'a>,
-    types: Object<'a>,
+    capture: CaptureMember<'a>,
 }
 
 impl<'a> Members<'a> {
-    /// Returns the row in the payload of an event that is not a deletion.
-    pub(super) fn of_event(payload: &'a str, image: Image) -> Option<Self> {
-        let envelope: Object<'a> = serde_json::from_str(payload).ok()?;
-        let data = object(&envelope, "data")?;
-        let values = if image == Image::Both { object(&data, "after")? } else { data };
-        let types = object(&envelope, "capture").and_then(|capture| object(&capture, "types"));
-        Some(Self { values, types: types.unwrap_or_default() })
+    /// Returns the row in the payload of an event, or `None` if no capture has written the event.
+    pub(super) fn of_event(payload: &'a str) -> Option<Self> {
+        let Payload { mut data, capture } = serde_json::from_str(payload).ok()?;
+        if capture.image == Image::Both {
+            let image = |name: &'static str| serde_json::from_str(data.get(&Label(name.into()))?.get()).ok();
+            data = image("after").or_else(|| image("before"))?;
+        }
+        Some(Self { values: data, capture })
+    }
+
+    /// Returns whether the event has every published column.
+    pub(super) fn is_whole(&self) -> bool {
+        self.capture.image != Image::Key && self.capture.omitted.is_empty()
     }
 
     /// Returns the hash of the row. The hash ignores the order of the columns, and the columns that are NULL. Adding an
     /// empty column therefore changes no hash.
-    ///
-    /// Another build of outboxd may hash differently. If that build finishes the comparison, it writes redundant events
-    /// but misses no change.
     pub(super) fn hash(&self) -> i64 {
-        let mut hasher = DefaultHasher::new();
-        for (name, value) in self.values.iter().chain(&self.types).filter(|(_, value)| value.get() != "null") {
-            (name, value.get()).hash(&mut hasher);
-        }
-        hasher.finish().cast_signed()
+        self.hash_of(|_| true)
     }
 
-    /// Returns a JSON object with the columns `names`, followed by a line feed and their entries in `types`. Returns
-    /// `None` if one of the columns is missing.
-    pub(super) fn select(&self, names: &[String]) -> Option<String> {
-        let member = |of: &Object<'_>, name: &str| Some(format!("{}:{}", serde_json::Value::from(name), of.get(name)?));
-        let values: Vec<String> = names.iter().map(|name| member(&self.values, name)).collect::<Option<_>>()?;
-        let types: Vec<String> = names.iter().filter_map(|name| member(&self.types, name)).collect();
-        Some(format!("{{{}}}\n{}", values.join(","), types.join(",")))
+    fn hash_of(&self, is_wanted: impl Fn(&str) -> bool) -> i64 {
+        let members = self.values.iter().chain(&self.capture.types).map(|(Label(name), value)| (&**name, value.get()));
+        hash(members.filter(|(name, value)| *value != "null" && is_wanted(name)))
+    }
+
+    /// Returns a JSON object with the key's columns, followed by a line feed and their entries in `types`. Returns `None`
+    /// if one of the columns is missing.
+    pub(super) fn select(&self) -> Option<String> {
+        let member = |of: &Object<'a>, name: &Label<'a>| Some(format!("{}:{}", Value::from(&*name.0), of.get(name)?));
+        let CaptureMember { key, types, .. } = &self.capture;
+        let values: Vec<String> = key.iter().map(|name| member(&self.values, name)).collect::<Option<_>>()?;
+        let types: Vec<String> = key.iter().filter_map(|name| member(types, name)).collect();
+        Some(key_text(&values, &types))
     }
 }
 
-/// Calls `visit` for each row of a table, with its published columns. The query's columns are the aggregate id, the
-/// JSON text and then the key.
-pub(super) fn scan(
-    conn: &Connection,
-    plan: &TriggerPlan,
-    observer: &dyn Observer,
-    mut visit: impl FnMut(&Row<'_>, &Members<'_>) -> Result<()>,
-) -> Result<()> {
-    const STEP: &str = "read the rows of a captured table";
-    let data = plan.json(&plan.columns.iter().collect::<Vec<_>>(), "x", &plan.metadata("}", &row_types()));
-    let json = format!("'{{\"data\":' || {data} || '}}'");
-    let id = plan.id("x");
-    let key = plan.key_of("x").join(", ");
-    let table = quote(&plan.table);
-    let sql = format!("SELECT {id}, {json}, {key} FROM {table} AS x WHERE {id} IS NOT NULL");
-    let mut statement = conn.prepare(&sql).step(STEP)?;
-    let mut rows = statement.query([]).step(STEP)?;
-    let mut count = 0_u64;
-    while let Some(row) = rows.next().step(STEP)? {
-        if count.is_multiple_of(CHECK_INTERVAL) {
-            observer.check()?;
-        }
-        count += 1;
-        let json = text(row, 1).step(STEP)?;
-        let invalid = || StoreError::UnsupportedTable(format!("a row of {} cannot be written as JSON", plan.table));
-        visit(row, &Members::of_event(&json, Image::After).ok_or_else(invalid)?)?;
+fn key_text(values: &[String], types: &[String]) -> String {
+    format!("{{{}}}\n{}", values.join(","), types.join(","))
+}
+
+fn hash<'a>(members: impl Iterator<Item = (&'a str, &'a str)>) -> i64 {
+    let mut hasher = DefaultHasher::new();
+    members.for_each(|member| member.hash(&mut hasher));
+    hasher.finish().cast_signed()
+}
+
+/// Identifies the hash function, which may differ in another build of outboxd.
+pub(super) fn hash_function() -> i64 {
+    hash([("id", "1")].into_iter())
+}
+
+/// Returns the names in events of the published columns.
+pub(super) fn labels(plan: &TriggerPlan) -> Vec<String> {
+    plan.columns.iter().map(|name| plan.labels.get(name).unwrap_or(name).clone()).collect()
+}
+
+/// What the baseline needs of a row that its table has.
+#[derive(Debug)]
+pub(super) struct StoredRow {
+    pub(super) id: OwnedValue,
+    /// See [`Members::select`].
+    pub(super) key: Option<String>,
+    pub(super) key_values: Vec<OwnedValue>,
+    pub(super) hash: i64,
+    /// The hash of the columns that the caller has asked for.
+    pub(super) former_hash: Option<i64>,
+}
+
+/// Reads the rows of one table.
+pub(super) struct RowReader<'a> {
+    conn: &'a Connection,
+    plan: &'a TriggerPlan,
+    /// The aggregate id, the JSON text and then the key.
+    output: String,
+}
+
+impl<'a> RowReader<'a> {
+    pub(super) fn new(conn: &'a Connection, plan: &'a TriggerPlan) -> Self {
+        let whole = TriggerPlan { image: Image::After, ..plan.clone() };
+        let data = whole.json(&whole.image_columns(), "x", &whole.metadata("}", &row_types()));
+        let output = format!("{}, '{{\"data\":' || {data} || '}}', {}", plan.id("x"), plan.key_of("x").join(", "));
+        Self { conn, plan, output }
     }
-    Ok(())
+
+    fn decode(&self, row: &Row<'_>, former_columns: Option<&[String]>) -> rusqlite::Result<StoredRow> {
+        let json = text(row, 1)?;
+        let invalid = || {
+            rusqlite::Error::InvalidColumnType(1, "a row that is not valid JSON".into(), rusqlite::types::Type::Text)
+        };
+        let members = Members::of_event(&json).ok_or_else(invalid)?;
+        Ok(StoredRow {
+            id: row.get(0)?,
+            key: members.select(),
+            key_values: (0..self.plan.key.len()).map(|index| row.get(2 + index)).collect::<rusqlite::Result<_>>()?,
+            hash: members.hash(),
+            former_hash: former_columns.map(|former| members.hash_of(|name| former.iter().any(|old| old == name))),
+        })
+    }
+
+    /// Returns the rows after `cursor`, and advances it. Returns no row only at the end of the table.
+    pub(super) fn next_chunk(
+        &self,
+        cursor: &mut Vec<OwnedValue>,
+        former_columns: Option<&[String]>,
+    ) -> Result<Vec<StoredRow>> {
+        let order = key_order(self.plan);
+        let output = format!("{}, {}", self.output, order.column_list());
+        let first = 2 + self.plan.key.len();
+        let started = Instant::now();
+        let ranges = order.ranges(self.conn, rows_with_key(self.plan), cursor);
+        let mut rows = Vec::new();
+        let visit = |row: &Row<'_>| {
+            rows.push(self.decode(row, former_columns)?);
+            *cursor = (0..order.columns.len()).map(|index| row.get(first + index)).collect::<rusqlite::Result<_>>()?;
+            Ok((rows.len() == CHUNK_ROWS || started.elapsed() >= CHUNK_TIME).then_some(()))
+        };
+        ranges.find_map(&output, Some(CHUNK_ROWS), visit).step(STEP)?;
+        Ok(rows)
+    }
+
+    /// Returns the row with this aggregate id.
+    pub(super) fn find(&self, id: &str) -> Result<Option<StoredRow>> {
+        let Some(RowLookup { clause, parts }) = RowLookup::new(&self.plan.key, id) else { return Ok(None) };
+        let sql = format!("SELECT {} FROM {} AS x {clause}", self.output, quote(&self.plan.table));
+        self.conn.fetch_optional(&sql, params_from_iter(&parts), |row| self.decode(row, None)).step(STEP)
+    }
+
+    /// Returns the key of a row that the table may lack, as [`Members::select`] would. An id does not show the storage
+    /// classes of its key, so the types of the columns decide.
+    pub(super) fn key_of_id(&self, id: &str) -> Result<Option<String>> {
+        const EXACT_INTEGERS: u64 = (1 << 53) - 1;
+        let Some(parts) = split_id(id, self.plan.key.len()) else { return Ok(None) };
+        let columns = table_info::columns(self.conn, &self.plan.table).step(STEP)?;
+        let mut values = Vec::new();
+        let mut types = Vec::new();
+        for ((key, label), part) in self.plan.key.iter().zip(self.plan.key_labels()).zip(parts) {
+            let column = columns.iter().find(|column| column.name == key.name);
+            let declared = column.map(|column| column.declared.to_ascii_uppercase()).unwrap_or_default();
+            let is_text = ["CHAR", "CLOB", "TEXT"].iter().any(|name| declared.contains(name));
+            let (value, class) = match part.parse::<i64>() {
+                _ if declared.contains("BLOB") => (Value::from(part), Some("blob")),
+                Ok(number) if !is_text && number.unsigned_abs() <= EXACT_INTEGERS => (Value::from(number), None),
+                Ok(_) if !is_text => (Value::from(part), Some("integer")),
+                _ => (Value::from(part), None),
+            };
+            let label = Value::from(label.as_str());
+            values.push(format!("{label}:{value}"));
+            types.extend(class.map(|class| format!("{label}:\"{class}\"")));
+        }
+        Ok(Some(key_text(&values, &types)))
+    }
 }

@@ -2,6 +2,7 @@
 //! order reproduces the table.
 
 mod backfill;
+mod baseline;
 mod emit_table;
 mod erasure;
 mod events;

@@ -3,6 +3,7 @@
 use outboxd_admin::maintenance::uninstall;
 use outboxd_capture::declared::Declarations;
 use outboxd_capture::inline::health::{self, CaptureFault};
+use outboxd_capture::inline::reconcile::requests;
 use outboxd_capture::inline::{backfill, declared, sidecar};
 use outboxd_capture::{self as capture, CaptureOptions, CaptureState, DriftState};
 use outboxd_core::maintenance::{self, InitReport};
@@ -237,18 +238,18 @@ fn damaged_sidecar_is_replaced_and_uninstall_removes_it() {
 }
 
 #[test]
-fn rebuild_that_pastes_the_triggers_again_has_missed_changes() {
+fn rebuild_that_pastes_the_triggers_again_records_a_gap() {
     let mut file = file(USERS);
     let dry_run = |file: &mut TestDb| file.change(|tx| capture::inline::add(tx, "", &without_pin(), true)).unwrap().sql;
     let script = dry_run(&mut file);
     file.run("INSERT INTO users DEFAULT VALUES");
     script.iter().for_each(|sql| file.run(sql));
-    assert_eq!(backfill::missed::list(&file.conn).unwrap(), []);
+    assert!(!requests::has_gap(&file.conn, "users").unwrap());
     assert_eq!(dry_run(&mut file), script, "a table that is captured has the same script");
 
     file.run(&format!("DROP TABLE users; {USERS}; INSERT INTO users DEFAULT VALUES"));
     script.iter().for_each(|sql| file.run(sql));
-    assert_eq!(backfill::missed::list(&file.conn).unwrap()[0].table, "users");
+    assert!(requests::has_gap(&file.conn, "users").unwrap());
 }
 
 #[test]

@@ -179,6 +179,20 @@ keys! {
     /// Suppresses the triggers while the inbox applies events. It is deleted before the commit.
     pub INBOX_APPLIES: Key<Flag> = "inbox_applies";
 
+    // The baseline of inline captures. All keys start with `BASELINE_PREFIX`.
+
+    /// By aggregate type: the table has to be compared, because changes may have had no event. The value is random.
+    pub BASELINE_GAP: Family<Integer> = "baseline gap ";
+    /// The database has gone back to this `seq`, or to a later one.
+    pub BASELINE_RESTORED: Key<Integer> = "baseline restored";
+    /// By aggregate type, a newline and an id: the inbox has changed the row. The value is random, and negative for a
+    /// deletion.
+    pub BASELINE_INBOUND: Family<Integer> = "baseline inbound ";
+    /// By the same: the `seq` and the kind of the row's last event in the stream, which a restore has lost.
+    pub BASELINE_LOST: Family<Integer> = "baseline lost ";
+    /// A tenant's file was closed during a comparison.
+    pub BASELINE_UNFINISHED: Key<Flag> = "baseline unfinished";
+
     // External captures. The keys up to `CAPTURE_LOCK_DIRECTORY` start with `CAPTURE_PREFIX`.
 
     /// The application's file, and the settings for the whole file.
@@ -235,6 +249,9 @@ keys! {
 
 /// The start of the keys of webhooks.
 pub const WEBHOOK_PREFIX: &str = "webhook";
+
+/// The start of the keys that the baseline of inline captures takes over.
+pub const BASELINE_PREFIX: &str = "baseline ";
 
 /// The start of the keys that belong to the row hashes of an external capture.
 pub const CAPTURE_PREFIX: &str = "capture ";

@@ -1,0 +1,77 @@
+//! Keeps a comparison from sending an erased row that has come back.
+//!
+//! The baseline copies the erasures from the audit log, which a restore may lose. Its table `erased` has a hash of each
+//! aggregate's name, the time of the erasure and the end of the outbox at that time. `restored_to` is set once the
+//! database has gone back to before the erasure.
+
+use twox_hash::XxHash64;
+
+use super::{Result, STEP, Session};
+use outboxd_event::Seq;
+use outboxd_store::outbox::generation;
+use outboxd_store::sqlite::error::Step;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
+
+/// Spells an aggregate as the audit log and `erase` do.
+pub(super) fn name(aggregate_type: &str, id: &str) -> String {
+    format!("{}/{id}", aggregate_type.replace('%', "%25").replace('/', "%2F"))
+}
+
+fn hash(name: &str) -> i64 {
+    XxHash64::oneshot(0, name.as_bytes()).cast_signed()
+}
+
+impl Session<'_> {
+    /// Copies the new erasures, and forgets the keys of their deleted rows.
+    pub(super) fn follow_erasures(&mut self) -> Result<()> {
+        const LAST_ID: &str = "SELECT coalesce(max(id), 0) FROM outboxd_audit";
+        const ERASURES: &str =
+            "SELECT target, at, coalesce(iif(json_valid(detail), detail ->> '$.scope.last_seq', NULL), ?2)
+            FROM outboxd_audit WHERE id > ?1 AND verb = 'erase'";
+        const RECORD: &str = "INSERT INTO erased VALUES (?1, ?2, ?3, NULL)
+            ON CONFLICT DO UPDATE SET at = excluded.at, seq = excluded.seq WHERE excluded.at > at";
+        const FORGET: [&str; 2] = [
+            "DELETE FROM deleted WHERE capture = ?1 AND id = ?2",
+            "DELETE FROM known WHERE capture = ?1 AND id = ?2 AND key IS NULL",
+        ];
+        let last_id: i64 = self.conn.fetch_one(LAST_ID, [], |row| row.get(0)).step(STEP)?;
+        let searched = std::mem::replace(&mut self.baseline.header.last_audit_id, last_id);
+        let after = if searched <= last_id { searched } else { 0 };
+        let read = |row: &rusqlite::Row<'_>| Ok((text(row, 0)?.into_owned(), text(row, 1)?.into_owned(), row.get(2)?));
+        let end = generation::highest_seq(self.conn)?;
+        let erasures: Vec<(String, String, Seq)> = self.conn.fetch_all(ERASURES, [after, end], read).step(STEP)?;
+        for (target, at, seq) in erasures {
+            self.baseline.file.execute_cached(RECORD, (hash(&target), at, seq))?;
+            for (index, saved) in self.baseline.header.captures() {
+                let Some(id) = target.strip_prefix(&name(&saved.aggregate_type, "")) else { continue };
+                for sql in FORGET {
+                    self.baseline.file.execute_cached(sql, (index, id))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes that the database has gone back to `end`.
+    pub(super) fn rewind_erasures(&mut self, end: Seq) -> Result<()> {
+        const SQL: &str = "UPDATE erased SET restored_to = ?1 WHERE seq > ?1 OR restored_to > ?1";
+        self.baseline.header.last_audit_id = 0;
+        Ok(self.baseline.file.execute(SQL, [end]).map(drop)?)
+    }
+
+    /// Records an erasure that only the stream shows, because the database was restored from before it.
+    pub(super) fn record_lost_erasure(&self, name: &str, seq: Seq) -> Result<()> {
+        const SQL: &str = "INSERT OR IGNORE INTO erased VALUES (?1, '', ?2, ?3)";
+        Ok(self.baseline.file.execute_cached(SQL, (hash(name), seq, self.baseline.header.last_seq)).map(drop)?)
+    }
+
+    /// Returns whether a row that differs from the baseline may have erased values. `last_event` is the `seq` of the row's
+    /// last event, if receivers have the row.
+    ///
+    /// A row that receivers have was anonymized, or belongs to somebody else. Only a restore makes it suspicious.
+    pub(super) fn may_be_erased(&self, name: &str, last_event: Option<Seq>) -> Result<bool> {
+        const SQL: &str = "SELECT 1 FROM erased WHERE name = ?1 AND (?2 IS NULL OR ?2 <= restored_to)";
+        Ok(self.baseline.file.exists(SQL, (hash(name), last_event))?)
+    }
+}

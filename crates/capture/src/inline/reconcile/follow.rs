@@ -1,0 +1,298 @@
+//! Brings the baseline up to date with the database: its restores, its events and the changes of its inbox.
+
+use rusqlite::types::ToSqlOutput;
+use rusqlite::{Connection, Row};
+
+use super::baseline::Cause;
+use super::requests::{self, LostChange, Record};
+use super::rows::{Members, RowReader, StoredRow};
+use super::{Result, STEP, Session, erased};
+use outboxd_event::Seq;
+use outboxd_store::outbox::{generated_source, generation, origin};
+use outboxd_store::schema::meta::{self, Family, Integer};
+use outboxd_store::sqlite::error::{Step, StoreError};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::{as_text, text};
+
+/// Events between two looks at the clock.
+const CHECK_INTERVAL: u64 = 256;
+
+/// The most records of one kind that a step with a deadline applies for one capture.
+const RECORDS_PER_STEP: usize = 2_000;
+
+const FORGET_OWED: &str = "DELETE FROM owed WHERE capture = ?1 AND id = ?2";
+const FORGET_KNOWN: &str = "DELETE FROM known WHERE capture = ?1 AND id = ?2";
+
+/// A record about one row.
+struct RowRecord {
+    record: Record,
+    id: OwnedValue,
+    id_text: String,
+    value: i64,
+}
+
+impl Session<'_> {
+    /// Empties a baseline that belongs to an earlier database at the same path, and returns false if it has.
+    pub(super) fn check_source(&mut self) -> Result<bool> {
+        let source = origin::source(self.conn)?;
+        let header = &self.baseline.header;
+        let is_same = match &header.source {
+            // A backup from before the first start has the source from which the saved one was derived.
+            Some(saved) => {
+                generated_source::is_same_database(&source, saved) || generated_source::is_derived_from(saved, &source)
+            }
+            None if header.captures.is_empty() => true,
+            // A different database has no record of the maintenance in its audit log. A restored backup has no such
+            // record either, but a backup has published events.
+            None => has_started_maintenance(self.conn)? || origin::may_have_published(self.conn)?,
+        };
+        if !is_same {
+            self.baseline.clear()?;
+        }
+        let header = &mut self.baseline.header;
+        if header.captures.is_empty() {
+            header.last_seq = generation::highest_seq(self.conn)?;
+            header.last_event = event_id(self.conn, header.last_seq)?;
+        }
+        header.source = Some(source);
+        Ok(is_same)
+    }
+
+    /// Returns whether the baseline is up to date, so that tables can be compared with it.
+    pub(super) fn follow(&mut self) -> Result<bool> {
+        if !self.follow_events_and_erasures()? {
+            return Ok(false);
+        }
+        // A comparison begins only when the records of a restore are gone, because they would make it start over.
+        let mut is_current = self.applied.is_empty();
+        let captures =
+            Vec::from_iter(self.baseline.header.captures().map(|(i, saved)| (i, saved.aggregate_type.clone())));
+        for (index, aggregate_type) in captures {
+            let lost = self.read_records(meta::BASELINE_LOST, &aggregate_type)?;
+            let inbound = self.read_records(meta::BASELINE_INBOUND, &aggregate_type)?;
+            if lost.is_empty() && inbound.is_empty() {
+                continue;
+            }
+            let Some(plan) = self.plan(&aggregate_type)? else { continue };
+            let reader = RowReader::new(self.conn, &plan);
+            is_current &= lost.is_empty() && inbound.len() < RECORDS_PER_STEP;
+            for row in lost {
+                self.apply_lost(index, &aggregate_type, &reader, &row)?;
+                self.applied.push(row.record);
+            }
+            for row in inbound {
+                self.apply_inbound(index, &reader, &row)?;
+                self.applied.push(row.record);
+            }
+        }
+        Ok(is_current)
+    }
+
+    /// Returns whether all events have been applied.
+    pub(super) fn follow_events_and_erasures(&mut self) -> Result<bool> {
+        self.notice_restore()?;
+        if !self.apply_events()? {
+            return Ok(false);
+        }
+        self.follow_erasures()?;
+        let settled = requests::settled_seq(self.conn)?;
+        self.baseline.header.settled = settled;
+        self.baseline.file.execute_cached("DELETE FROM deleted WHERE seq <= ?1", [settled])?;
+        Ok(true)
+    }
+
+    /// A missing event proves nothing, because retention deletes events. A takeover records the restores that it hides by
+    /// skipping the lost `seq` values.
+    fn notice_restore(&mut self) -> Result<()> {
+        let header = &self.baseline.header;
+        let recorded_end = meta::BASELINE_RESTORED.get(self.conn)?;
+        let last_event = event_id(self.conn, header.last_seq)?;
+        let has_last_event = last_event.is_some() && last_event == header.last_event;
+        let is_behind =
+            generation::highest_seq(self.conn)? < header.last_seq || last_event.is_some() && !has_last_event;
+        let end = match recorded_end {
+            Some(end) => end,
+            None if is_behind => requests::settled_seq(self.conn)?.min(header.last_seq - 1),
+            None => return Ok(()),
+        };
+        if !has_last_event && end < header.last_seq {
+            self.rewind(end)?;
+        }
+        self.baseline.header.surveyed = None;
+        self.baseline.header.captures.iter_mut().flatten().for_each(|saved| saved.require_comparison(Cause::Restore));
+        self.applied.extend(Record::read(self.conn, meta::BASELINE_RESTORED.name())?);
+        Ok(())
+    }
+
+    /// Continues after `end`. The hashes stay, because receivers have the lost events. If some destination may not have
+    /// an event, its row is in doubt. So is a row that the inbox has changed since.
+    fn rewind(&mut self, end: Seq) -> Result<()> {
+        const DOUBT_ROWS: &str =
+            "UPDATE known SET seq = ?1, hash = iif(seq > ?2 OR is_inbound, NULL, hash), is_inbound = 0
+            WHERE seq > ?1";
+        const DOUBT_DELETIONS: &str = "INSERT OR IGNORE INTO known (capture, id, key, seq)
+            SELECT capture, id, key, ?1 FROM deleted WHERE seq > ?1 ORDER BY seq DESC";
+        let settled = self.baseline.header.settled;
+        self.baseline.file.execute(DOUBT_ROWS, [end, settled])?;
+        self.baseline.file.execute(DOUBT_DELETIONS, [end])?;
+        self.baseline.file.execute("DELETE FROM deleted WHERE seq > ?1", [end])?;
+        self.rewind_erasures(end)?;
+        let header = &mut self.baseline.header;
+        for saved in header.captures.iter_mut().flatten() {
+            saved.knows_lost_events = saved.is_complete;
+            saved.needs_backfill |= saved.had_pending_events && saved.added_at > end.max(settled);
+            saved.added_at = saved.added_at.min(end);
+        }
+        header.lost_until = header.lost_until.max(header.last_seq);
+        header.doubted_until = generation::highest_seq(self.conn)?;
+        header.settled = settled.min(end);
+        header.last_seq = end;
+        header.last_event = event_id(self.conn, end)?;
+        Ok(())
+    }
+
+    /// Returns whether it has reached the end of the outbox.
+    fn apply_events(&mut self) -> Result<bool> {
+        const EVENTS: &str = "SELECT seq, aggregate_type, aggregate_id, event_type, payload_json FROM outbox_events
+            WHERE seq > ?1 ORDER BY seq";
+        let conn = self.conn;
+        let mut statement = conn.prepare_cached(EVENTS).step(STEP)?;
+        let mut events = statement.query([self.baseline.header.last_seq]).step(STEP)?;
+        let has_owed = self.baseline.file.exists("SELECT 1 FROM owed", [])?;
+        let highest = generation::highest_seq(conn)?;
+        let mut end = highest;
+        let mut count = 0_u64;
+        while let Some(event) = events.next().step(STEP)? {
+            let seq = event.get(0).step(STEP)?;
+            self.apply_event(seq, event, has_owed)?;
+            count += 1;
+            if count.is_multiple_of(CHECK_INTERVAL) && self.is_out_of_time() {
+                end = seq;
+                break;
+            }
+        }
+        let header = &mut self.baseline.header;
+        if end != header.last_seq {
+            header.last_seq = end;
+            header.last_event = event_id(conn, end)?;
+        }
+        Ok(end == highest)
+    }
+
+    fn apply_event(&mut self, seq: Seq, event: &Row<'_>, has_owed: bool) -> Result<()> {
+        const UPSERT: &str = "INSERT INTO known (capture, id, key, hash, seq) VALUES (?1, ?2, ?3, ?4, ?5)
+            ON CONFLICT DO UPDATE SET key = coalesce(?3, key), hash = ?4, seq = ?5, is_inbound = 0";
+        const REMEMBER_DELETION: &str = "INSERT OR REPLACE INTO deleted VALUES (?1, ?2, ?3, ?4)";
+        let [aggregate_type, event_type] = [1, 3].map(|column| as_text(event.get_ref_unwrap(column)));
+        let Some(index) = self.baseline.header.find(&aggregate_type) else { return Ok(()) };
+        let is_deletion = match event_type.strip_prefix(&*aggregate_type) {
+            Some(".created" | ".updated" | ".snapshot") => false,
+            Some(".deleted") => true,
+            _ => return Ok(()),
+        };
+        let payload = as_text(event.get_ref_unwrap(4));
+        // The application can write events of the same type.
+        let Some(row) = Members::of_event(&payload) else { return Ok(()) };
+        let id = ToSqlOutput::Borrowed(event.get_ref_unwrap(2));
+        let is_doubted = seq <= self.baseline.header.doubted_until;
+        if has_owed {
+            self.baseline.file.execute_cached(FORGET_OWED, (index, &id))?;
+        }
+        if is_deletion && !is_doubted {
+            self.baseline.file.execute_cached(FORGET_KNOWN, (index, &id))?;
+            self.baseline.file.execute_cached(REMEMBER_DELETION, (seq, index, &id, row.select()))?;
+            return Ok(());
+        }
+        let hash = if is_doubted {
+            None
+        } else if row.is_whole() {
+            Some(row.hash())
+        } else {
+            self.hash_of_current_row(index, &aggregate_type, &as_text(event.get_ref_unwrap(2)))?
+        };
+        self.baseline.file.execute_cached(UPSERT, (index, &id, row.select(), hash, seq))?;
+        Ok(())
+    }
+
+    /// Returns the hash for an event that lacks some of its row. Without a gap, any later change has an event too, so
+    /// receivers will know the current row.
+    fn hash_of_current_row(&mut self, index: i64, aggregate_type: &str, id: &str) -> Result<Option<i64>> {
+        let request = meta::BASELINE_GAP.of(aggregate_type).get(self.conn)?;
+        let has_new_gap = request.is_some() && request != self.baseline.header.capture(index).request;
+        let plan = if has_new_gap { None } else { self.plan(aggregate_type)? };
+        let Some(plan) = plan else { return Ok(None) };
+        Ok(find_row(&RowReader::new(self.conn, &plan), id)?.map(|row| row.hash))
+    }
+
+    fn read_records(&self, family: Family<Integer>, aggregate_type: &str) -> Result<Vec<RowRecord>> {
+        const SQL: &str = "SELECT key, value, CAST(substr(CAST(key AS BLOB), length(CAST(?1 AS BLOB)) + 1) AS TEXT),
+                CAST(value AS INTEGER)
+            FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff' LIMIT ?2";
+        let prefix = family.of(format_args!("{aggregate_type}\n"));
+        let limit = if self.deadline.is_some() { RECORDS_PER_STEP as i64 } else { i64::MAX };
+        let read = |row: &Row<'_>| {
+            let record = Record { key: row.get(0)?, value: row.get(1)? };
+            Ok(RowRecord { record, id: row.get(2)?, id_text: text(row, 2)?.into_owned(), value: row.get(3)? })
+        };
+        Ok(self.conn.fetch_all(SQL, (prefix.name(), limit), read).step(STEP)?)
+    }
+
+    /// Applies an event that only the stream has, unless the baseline applied it before the restore.
+    fn apply_lost(&mut self, index: i64, aggregate_type: &str, reader: &RowReader<'_>, row: &RowRecord) -> Result<()> {
+        const DOUBT: &str = "INSERT INTO known (capture, id, key) VALUES (?1, ?2, ?3)
+            ON CONFLICT DO UPDATE SET key = coalesce(key, ?3), hash = NULL, is_inbound = 0";
+        let (change, seq) = LostChange::decode(row.value);
+        self.baseline.header.capture(index).require_comparison(Cause::Restore);
+        if change == LostChange::Erased {
+            self.record_lost_erasure(&erased::name(aggregate_type, &row.id_text), seq)?;
+        }
+        if seq <= self.baseline.header.lost_until {
+            return Ok(());
+        }
+        if change == LostChange::Written || find_row(reader, &row.id_text)?.is_some() {
+            self.baseline.file.execute_cached(DOUBT, (index, &row.id, reader.key_of_id(&row.id_text)?))?;
+        }
+        Ok(())
+    }
+
+    /// Takes the row as the inbox has left it, once for each record. A row that is in doubt stays so.
+    fn apply_inbound(&mut self, index: i64, reader: &RowReader<'_>, row: &RowRecord) -> Result<()> {
+        const ADOPT: &str =
+            "INSERT INTO known (capture, id, key, hash, pass, is_inbound) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+            ON CONFLICT DO UPDATE SET key = ?3, hash = ?4, pass = ?5, is_inbound = ?6
+            WHERE is_inbound <> ?6 AND (hash IS NOT NULL OR key IS NULL)";
+        let is_deletion = row.value < 0;
+        let (key, hash) = match find_row(reader, &row.id_text)? {
+            Some(stored) => (stored.key, Some(stored.hash)),
+            None if is_deletion => (None, None),
+            // Somebody else has deleted the row since.
+            None => return Ok(()),
+        };
+        let pass = self.baseline.header.capture(index).pass;
+        if self.baseline.file.execute_cached(ADOPT, (index, &row.id, key, hash, pass, row.value))? > 0 {
+            self.baseline.file.execute_cached(FORGET_OWED, (index, &row.id))?;
+        }
+        Ok(())
+    }
+}
+
+/// A table that only the application can read counts as empty here. Its comparison reports the failure.
+fn find_row(reader: &RowReader<'_>, id: &str) -> Result<Option<StoredRow>> {
+    match reader.find(id) {
+        Err(StoreError::Sqlite(_)) => Ok(None),
+        found => Ok(found?),
+    }
+}
+
+fn event_id(conn: &Connection, seq: Seq) -> Result<Option<String>> {
+    const SQL: &str = "SELECT event_id FROM outbox_events WHERE seq = ?1";
+    Ok(conn.fetch_optional(SQL, [seq], |row| Ok(text(row, 0)?.into_owned())).step(STEP)?)
+}
+
+/// Returns whether the audit log has a maintenance that was started and not finished.
+fn has_started_maintenance(conn: &Connection) -> Result<bool> {
+    const SQL: &str =
+        "SELECT detail IS 'started' FROM outboxd_audit WHERE verb = 'maintenance' ORDER BY id DESC LIMIT 1";
+    Ok(conn.fetch_optional(SQL, [], |row| row.get(0)).step(STEP)? == Some(true))
+}

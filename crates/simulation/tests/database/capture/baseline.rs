@@ -1,0 +1,355 @@
+//! The comparisons with which an inline capture repairs itself, and the innocent cases that must send nothing.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use outboxd_capture::CaptureOptions;
+use outboxd_capture::external::restore::returned;
+use outboxd_capture::inline::backfill::missed;
+use outboxd_capture::inline::reconcile::{self, JobProgress, Next, StepSettings, baseline, inbound, requests};
+use outboxd_event::AggregateKey;
+use outboxd_event::jetstream::stored_event::StoredEvent;
+use outboxd_store::outbox::{audit, reconcile::mark_as_backup};
+use outboxd_store::schema::captures;
+use proptest::prelude::*;
+use proptest::test_runner::{RngSeed, TestRunner};
+
+use super::{TestDb, connect, names, of};
+use crate::support::{in_transaction, sized, texts};
+
+const COLUMNS: &str = "id INTEGER PRIMARY KEY, name TEXT";
+const NOTHING: [&str; 0] = [];
+
+fn people_with(options: CaptureOptions) -> TestDb {
+    let tables =
+        format!("CREATE TABLE people ({COLUMNS}); INSERT INTO people VALUES (1, 'Ann'), (2, 'Bob'), (3, 'Cy')");
+    let file = TestDb::captured(&tables, &CaptureOptions { table: "people".into(), ..options });
+    assert_eq!(file.verify(), NOTHING, "existing rows get no events");
+    file
+}
+
+fn people() -> TestDb {
+    people_with(CaptureOptions::default())
+}
+
+impl TestDb {
+    /// Takes at most `limit` steps as the daemon does, and returns the new events without their versions.
+    fn steps(&self, limit: usize, verify_before: Option<i64>) -> Vec<String> {
+        let before = self.number("SELECT coalesce(max(seq), 0) FROM outbox_events");
+        let settings = StepSettings { now: 1, budget: Duration::ZERO, verify_before, may_write_events: true };
+        let mut outcome = None;
+        for count in 0..limit {
+            // Only the first step finds the last comparison old.
+            let settings = StepSettings { verify_before: verify_before.filter(|_| count == 0), ..settings };
+            let stepped = reconcile::step(&self.conn, settings, outcome.as_ref()).unwrap().commit().unwrap();
+            outcome = stepped.job.map(|job| {
+                let mut progress = JobProgress::default();
+                while !progress.is_finished {
+                    progress = in_transaction(&self.conn, |tx| job.run(tx, progress)).unwrap();
+                }
+                std::sync::Arc::new(job).end(progress, None).unwrap()
+            });
+            if stepped.next == Next::Idle {
+                break;
+            }
+            assert!(count < 1_000, "the work ends");
+        }
+        texts(&self.conn, &format!("SELECT event_type || ' ' || aggregate_id FROM outbox_events WHERE seq > {before}"))
+    }
+
+    fn settle(&self) -> Vec<String> {
+        self.steps(usize::MAX, None)
+    }
+
+    fn verify(&self) -> Vec<String> {
+        [self.settle(), self.steps(usize::MAX, Some(2))].concat()
+    }
+
+    /// Rebuilds `people`, makes `changes` without triggers, and restores the triggers.
+    fn rebuild(&mut self, changes: &str) {
+        self.run(&format!(
+            "CREATE TABLE new ({COLUMNS}); INSERT INTO new SELECT id, name FROM people; DROP TABLE people;
+            ALTER TABLE new RENAME TO people; {changes}"
+        ));
+        assert!(self.follow().iter().all(|update| !update.missed));
+    }
+
+    fn as_inbox(&self, sql: &str) {
+        let apply = |tx: &rusqlite::Transaction<'_>| {
+            inbound::track(tx)?;
+            captures::suppressed(tx, || Ok(self.run(sql)))
+        };
+        in_transaction(&self.conn, apply).unwrap();
+    }
+
+    fn deliver(&self) {
+        self.run("UPDATE outbox_events SET status = 'published' WHERE status = 'pending'");
+    }
+
+    fn back_up(&self) {
+        let _ = std::fs::remove_file(self.path.with_extension("backup"));
+        self.conn.execute("VACUUM INTO ?1", [self.path.with_extension("backup").to_str()]).unwrap();
+    }
+
+    /// Copies the backup over the file. A takeover marks the file if the restore has lost a delivered event.
+    fn restore(&mut self, is_marked: bool) {
+        drop(std::mem::replace(&mut self.conn, rusqlite::Connection::open_in_memory().unwrap()));
+        std::fs::copy(self.path.with_extension("backup"), &self.path).unwrap();
+        self.conn = connect(&self.path);
+        if is_marked {
+            mark_as_backup(&self.conn).unwrap();
+        }
+    }
+
+    fn erase(&self, id: i64) {
+        in_transaction(&self.conn, |tx| audit::write(tx, "test", "erase", &format!("people/{id}"), "{}")).unwrap();
+        reconcile::catch_up(&self.conn, None).unwrap().commit().unwrap();
+        self.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{id}'"));
+    }
+
+    fn missed(&self) -> usize {
+        missed::list(&self.conn).unwrap().len()
+    }
+}
+
+#[test]
+fn rebuild_sends_exactly_the_rows_that_differ_from_their_last_event() {
+    let mut file = people();
+    file.run("UPDATE people SET name = 'Cyd' WHERE id = 3; INSERT INTO people VALUES (4, 'Di')");
+    file.deliver();
+    file.settle();
+    file.run("DELETE FROM outbox_events");
+    file.rebuild("");
+    assert_eq!(file.settle(), NOTHING);
+    file.rebuild("UPDATE people SET name = 'Anna' WHERE id = 1; DELETE FROM people WHERE id = 4; INSERT INTO people VALUES (5, 'Ed')");
+    assert_eq!(file.settle(), ["people.deleted 4", "people.snapshot 1", "people.snapshot 5"]);
+    assert_eq!((file.verify(), file.missed()), (vec![], 0));
+    assert!(!requests::has_requests(&file.conn).unwrap());
+}
+
+#[test]
+fn verification_finds_a_change_that_fired_no_trigger() {
+    let file = people();
+    file.conn.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).unwrap();
+    file.run("UPDATE people SET name = 'Anna' WHERE id = 1");
+    assert_eq!(file.settle(), NOTHING);
+    assert_eq!(file.verify(), ["people.snapshot 1"]);
+}
+
+#[test]
+fn change_of_the_published_columns_sends_nothing() {
+    let mut file = people();
+    for migration in
+        ["ADD plan TEXT DEFAULT 'free'", "ADD town TEXT DEFAULT 'Rome'", "RENAME name TO nick", "DROP town"]
+    {
+        file.run(&format!("ALTER TABLE people {migration}"));
+        file.follow();
+        assert_eq!(file.verify(), NOTHING, "{migration}");
+    }
+    file.add(&CaptureOptions { exclude: names(&["plan"]), refresh: true, ..of("people") }).unwrap();
+    assert_eq!(file.verify(), NOTHING);
+}
+
+#[test]
+fn events_without_their_whole_row_cause_no_snapshot() {
+    let mut file = people_with(CaptureOptions { image: Some(outboxd_capture::Image::Key), ..of("") });
+    file.run("UPDATE people SET name = 'Anna' WHERE id = 1");
+    assert_eq!(file.verify(), NOTHING);
+    file.rebuild("UPDATE people SET name = 'Bo' WHERE id = 2");
+    assert_eq!(file.verify(), ["people.snapshot 2"]);
+
+    let file = people();
+    file.run(
+        "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('people', 2, 'people.updated', '{}');
+        UPDATE people SET name = 'secret' WHERE id = 1; DROP TRIGGER outboxd_guard_update;
+        UPDATE outbox_events SET payload_json = json_set(json_remove(payload_json, '$.data.name'), '$.capture.omitted',
+            json('[\"name\"]')) WHERE aggregate_id = '1'",
+    );
+    assert_eq!(file.verify(), NOTHING);
+}
+
+#[test]
+fn changes_of_the_inbox_are_not_sent() {
+    const CHANGES: &str = "UPDATE people SET name = 'Anna' WHERE id = 1; DELETE FROM people WHERE id = 2; INSERT INTO people VALUES (4, 'Di')";
+    let mut file = people();
+    file.back_up();
+    file.as_inbox(CHANGES);
+    file.rebuild("UPDATE people SET name = 'Cyd' WHERE id = 3");
+    assert_eq!(file.verify(), ["people.snapshot 3"]);
+    file.as_inbox("INSERT INTO people VALUES (5, 'Ed'), (6, 'Flo')");
+    file.settle();
+    file.rebuild("DELETE FROM people WHERE id = 5");
+    assert_eq!(file.verify(), ["people.deleted 5"], "a migration has deleted the inbox's row");
+    file.deliver();
+    file.settle();
+    file.restore(true);
+    assert_eq!(file.verify(), ["people.snapshot 3"], "the inbox repeats its own changes");
+}
+
+#[test]
+fn restore_takes_back_lost_events_whether_or_not_they_were_delivered() {
+    for is_marked in [false, true] {
+        let mut file = people();
+        file.back_up();
+        file.run("UPDATE people SET name = 'Anna' WHERE id = 1; DELETE FROM people WHERE id = 2");
+        file.run("INSERT INTO people VALUES (4, 'Di'), (5, 'Ed'); DELETE FROM people WHERE id = 5");
+        file.deliver();
+        file.run("UPDATE people SET name = 'Ann' WHERE id = 1; DELETE FROM people WHERE id = 4");
+        file.settle();
+        file.restore(is_marked);
+        assert_eq!(file.verify(), ["people.deleted 4", "people.snapshot 1", "people.snapshot 2"]);
+    }
+}
+
+#[test]
+fn restore_without_a_baseline_takes_back_what_the_stream_shows() {
+    let file = people();
+    std::fs::remove_file(baseline::path(&file.path)).unwrap();
+    let lost = [("9", "created", false), ("1", "updated", false), ("2", "deleted", true), ("3", "mailed", false)];
+    for (seq, (id, suffix, is_erased)) in (1..).zip(lost) {
+        let event = StoredEvent {
+            stream_seq: 1,
+            stored_at: 0,
+            subject: String::new(),
+            event_id: String::new(),
+            event_type: format!("people.{suffix}"),
+            is_erased,
+            key: AggregateKey::new("people", id),
+            aggregate_version: 1,
+            seq,
+        };
+        in_transaction(&file.conn, |tx| requests::note_lost_event(tx, &event)).unwrap();
+    }
+    assert_eq!(file.verify(), ["people.deleted 9", "people.snapshot 1"]);
+    assert_eq!(file.data()[0], serde_json::json!({"id": 9}));
+    assert_eq!(returned::list(&file.conn).unwrap(), ["people/2"]);
+}
+
+#[test]
+fn erased_rows_that_a_restore_brings_back_are_reported_and_not_sent() {
+    let mut file = people();
+    file.back_up();
+    file.run("UPDATE people SET name = 'anonymous' WHERE id = 1; DELETE FROM people WHERE id IN (2, 3)");
+    file.deliver();
+    file.erase(1);
+    file.erase(2);
+    file.rebuild("UPDATE people SET name = 'nobody' WHERE id = 1");
+    assert_eq!(file.verify(), ["people.snapshot 1"], "a migration of an anonymized row is no restore");
+    assert_eq!(returned::list(&file.conn).unwrap(), NOTHING);
+    file.restore(true);
+    assert_eq!(file.verify(), ["people.snapshot 3"]);
+    assert_eq!(returned::list(&file.conn).unwrap(), ["people/1", "people/2"]);
+    file.run("UPDATE people SET name = 'somebody else' WHERE id = 2");
+    file.rebuild("UPDATE people SET name = name || '!'");
+    assert_eq!(file.verify(), ["people.snapshot 2", "people.snapshot 3"]);
+}
+
+#[test]
+fn gap_stays_reported_if_the_baseline_is_missing_or_damaged() {
+    for is_damaged in [false, true] {
+        let mut file = people();
+        file.rebuild("DELETE FROM people WHERE id = 1");
+        if is_damaged {
+            std::fs::write(baseline::path(&file.path), [b'x'; 4096]).unwrap();
+            assert!(matches!(reconcile::catch_up(&file.conn, None), Err(reconcile::ReconcileError::Damaged)));
+        } else {
+            std::fs::remove_file(baseline::path(&file.path)).unwrap();
+        }
+        assert_eq!((file.verify(), file.missed()), (vec![], 1));
+    }
+}
+
+#[test]
+fn baseline_of_another_database_or_of_a_removed_capture_is_dropped() {
+    let mut file = people();
+    file.as_inbox("DELETE FROM people");
+    file.run("DELETE FROM outboxd_meta WHERE key GLOB 'baseline *'; UPDATE outboxd_meta SET value = 'other' WHERE key = 'source'");
+    assert_eq!(file.verify(), NOTHING);
+    file.change(|tx| outboxd_capture::inline::remove(tx, "test", "people", false, false)).unwrap();
+    file.settle();
+    assert!(!baseline::path(&file.path).exists());
+}
+
+#[derive(Clone, Debug)]
+enum Act {
+    Write(String),
+    Rebuild(String),
+    Steps(usize),
+    Deliver,
+    Prune,
+    BackUp,
+    Restore,
+}
+
+fn act() -> impl Strategy<Value = Act> {
+    let change = || {
+        (1..6, 0..3).prop_map(|(id, value)| match value {
+            0 => format!("DELETE FROM people WHERE id = {id}"),
+            _ => format!("REPLACE INTO people VALUES ({id}, 'v{value}')"),
+        })
+    };
+    prop_oneof![
+        4 => change().prop_map(Act::Write),
+        2 => change().prop_map(Act::Rebuild),
+        3 => (1..5_usize).prop_map(Act::Steps),
+        2 => Just(Act::Deliver),
+        1 => Just(Act::Prune),
+        1 => Just(Act::BackUp),
+        1 => Just(Act::Restore),
+    ]
+}
+
+/// Applies the pending events to the receiver's rows.
+fn receive(file: &TestDb, rows: &mut BTreeMap<i64, String>) {
+    const PENDING: &str = "SELECT payload_json FROM outbox_events WHERE status = 'pending' ORDER BY seq";
+    for payload in texts(&file.conn, PENDING) {
+        let event: serde_json::Value = serde_json::from_str(&payload).unwrap();
+        let id = event["data"]["id"].as_i64().unwrap();
+        if event["event_type"] == "people.deleted" {
+            rows.remove(&id);
+        } else {
+            rows.insert(id, event["data"]["name"].as_str().unwrap().into());
+        }
+    }
+    file.deliver();
+}
+
+#[test]
+fn receiver_ends_with_the_table_wherever_the_work_is_interrupted() {
+    let config = ProptestConfig {
+        cases: sized(20, 150),
+        rng_seed: RngSeed::Fixed(7),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    };
+    let check = |acts: Vec<Act>| {
+        let mut file = people();
+        let mut rows = BTreeMap::from([(1, "Ann".into()), (2, "Bob".into()), (3, "Cy".into())]);
+        let catch_up = |file: &TestDb| reconcile::catch_up(&file.conn, None).unwrap().commit().unwrap();
+        file.back_up();
+        for act in acts {
+            match act {
+                Act::Write(sql) => file.run(&sql),
+                Act::Rebuild(sql) => file.rebuild(&sql),
+                Act::Steps(limit) => drop(file.steps(limit, None)),
+                Act::Deliver => receive(&file, &mut rows),
+                Act::Prune => {
+                    catch_up(&file);
+                    file.run("DELETE FROM outbox_events WHERE status = 'published'");
+                }
+                Act::BackUp => file.back_up(),
+                Act::Restore => {
+                    catch_up(&file);
+                    file.restore(true);
+                }
+            }
+        }
+        file.settle();
+        receive(&file, &mut rows);
+        let received = Vec::from_iter(rows.iter().map(|(id, name)| format!("{id} {name}")));
+        prop_assert_eq!(received, texts(&file.conn, "SELECT id || ' ' || name FROM people ORDER BY id"));
+        prop_assert_eq!((file.verify(), file.missed()), (vec![], 0));
+        Ok(())
+    };
+    TestRunner::new(config).run(&prop::collection::vec(act(), 5..40), check).unwrap();
+}

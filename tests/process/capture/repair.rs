@@ -1,0 +1,160 @@
+//! Tests that the daemon repairs an inline capture by itself, and does not end one by accident.
+
+use std::collections::BTreeMap;
+
+use outboxd_lab::node::Node;
+use outboxd_lab::tenants::{FLAT, Tenants};
+use serde_json::{Value, json};
+
+use super::{World, s};
+use crate::support::{
+    assert_contains, await_eq, await_i64, await_log, await_outbox, await_status, emit_event, execute, has_problem,
+    query_i64, run,
+};
+
+const PEOPLE: &str = "CREATE TABLE people (id INTEGER PRIMARY KEY, name TEXT)";
+const ROWS: &str = "INSERT INTO people VALUES (1, 'Ann'), (2, 'Bob'), (3, 'Cy')";
+const CHANGES: &str = "UPDATE people SET name = 'Anna' WHERE id = 1; DELETE FROM people WHERE id = 2; INSERT INTO people VALUES (4, 'Di')";
+const RECORDS: &str = "SELECT count(*) FROM outboxd_meta WHERE key GLOB 'baseline *'";
+
+fn rebuild(changes: &str) -> String {
+    format!(
+        "BEGIN IMMEDIATE; CREATE TABLE new (id INTEGER PRIMARY KEY, name TEXT); INSERT INTO new SELECT * FROM people;
+        DROP TABLE people; ALTER TABLE new RENAME TO people; {changes}; COMMIT"
+    )
+}
+
+/// Waits until the stream's events leave these names, for a reader that ignores outdated versions.
+fn await_names(world: &World, expected: &[&str]) {
+    await_eq("the reader's rows", json!(expected), s(60), || {
+        let mut rows = BTreeMap::new();
+        for message in world.client().messages("EVENTS").unwrap_or_default() {
+            let event: Value = serde_json::from_slice(&message.payload).expect("JSON");
+            let (version, name) = rows.entry(event["aggregate_id"].to_string()).or_insert((None, None));
+            if event["aggregate_type"] == "people" && event["aggregate_version"].as_i64() > *version {
+                *version = event["aggregate_version"].as_i64();
+                *name = (event["event_type"] != "people.deleted").then(|| event["data"]["name"].clone());
+            }
+        }
+        rows.into_values().filter_map(|(_, name)| name).collect::<Value>()
+    });
+}
+
+pub(super) fn await_baseline(database: &std::path::Path) {
+    let path = outboxd_capture::inline::reconcile::baseline::path(database);
+    await_eq("the baseline", true, s(60), || path.metadata().is_ok_and(|file| file.len() > 0));
+}
+
+fn start_shop(world: &World) -> Node {
+    let mut node = world.node("shop");
+    execute(&node, PEOPLE);
+    node.set("capture.tables", vec!["people"]).start().expect("start daemon");
+    await_baseline(&node.database());
+    execute(&node, ROWS);
+    await_names(world, &["Ann", "Bob", "Cy"]);
+    node
+}
+
+#[test]
+fn changes_of_a_rebuild_arrive_without_a_command() {
+    let world = World::new();
+    let node = start_shop(&world);
+    execute(&node, &rebuild(CHANGES));
+    await_names(&world, &["Anna", "Cy", "Di"]);
+    await_i64(&node, RECORDS, 0..=0, s(60));
+    assert_eq!(query_i64(&node, "SELECT count(*) FROM outbox_events"), 6);
+    assert_eq!(node.status().expect("status")["capture"]["missed"], json!([]));
+}
+
+#[test]
+fn restore_returns_the_readers_to_the_backup_without_the_erased_rows() {
+    for by_command in [true, false] {
+        let world = World::new();
+        let mut node = start_shop(&world);
+        run(&node, "db backup backup.db");
+        execute(&node, &format!("{CHANGES}; DELETE FROM people WHERE id = 3"));
+        await_names(&world, &["Anna", "Di"]);
+        await_outbox(&node, "pending", 0..=0, s(60));
+        run(&node, "erase --aggregate people/3 --reason request --yes");
+        node.stop(s(60)).expect("stop daemon");
+        if by_command {
+            run(&node, "db restore backup.db");
+        } else {
+            std::fs::copy(node.dir().join("backup.db"), node.database()).expect("copy");
+        }
+        node.start().expect("start daemon");
+        let status = await_status(&node, "the report", s(60), |status| has_problem(status, "erased_rows_returned"));
+        await_names(&world, &["Ann", "Bob"]);
+        assert_eq!(status["capture"]["erased_rows_returned"], json!(["people/3"]));
+        assert!(!has_problem(&status, "resync_due"), "{status}");
+    }
+}
+
+#[test]
+fn restore_on_another_machine_is_repaired_from_the_stream() {
+    let world = World::new();
+    let mut node = start_shop(&world);
+    run(&node, "db backup backup.db");
+    execute(&node, CHANGES);
+    await_names(&world, &["Anna", "Cy", "Di"]);
+    node.stop(s(60)).expect("stop daemon");
+    let mut other = world.bare_node("other");
+    std::fs::copy(node.dir().join("backup.db"), other.database()).expect("copy");
+    other.set("source", "shop").start().expect("start daemon");
+    await_names(&world, &["Ann", "Bob", "Cy"]);
+}
+
+#[test]
+fn changes_of_the_inbox_are_not_sent_after_a_rebuild() {
+    let world = World::new();
+    let mut node = start_shop(&world);
+    node.stop(s(60)).expect("stop daemon");
+    node.add_handler("person.renamed", "sql", "UPDATE people SET name = 'Cyd' WHERE id = 3");
+    node.start().expect("start daemon");
+    let sender = world.started_node("crm");
+    emit_event(&sender, "e1", "p3", "person.renamed", "{}");
+    await_i64(&node, "SELECT count(*) FROM people WHERE name = 'Cyd'", 1..=1, s(60));
+    execute(&node, &rebuild(CHANGES));
+    await_i64(&node, "SELECT count(*) FROM outbox_events", 6.., s(60));
+    await_i64(&node, RECORDS, 0..=0, s(60));
+    assert_eq!(query_i64(&node, "SELECT count(*) FROM outbox_events"), 6);
+    await_names(&world, &["Anna", "Cy", "Di"]);
+}
+
+#[test]
+fn rebuild_of_an_idle_tenant_is_repaired() {
+    let world = World::new();
+    let mut node = world.bare_node("saas");
+    let tenants = Tenants::configure(&mut node, FLAT).expect("configure tenants");
+    node.set("capture.tables", vec!["people"]).start().expect("start daemon");
+    let file = tenants.path("acme");
+    execute(&file, &format!("BEGIN IMMEDIATE; {PEOPLE}; {ROWS}; COMMIT"));
+    await_names(&world, &["Ann", "Bob", "Cy"]);
+    await_baseline(&file);
+    execute(&file, &rebuild(CHANGES));
+    await_names(&world, &["Anna", "Cy", "Di"]);
+}
+
+#[test]
+fn capture_outlives_its_declaration_until_it_is_removed() {
+    const TRIGGERS: &str = "SELECT count(*) FROM sqlite_master WHERE type = 'trigger' AND tbl_name = 'people'";
+    let world = World::new();
+    let mut node = start_shop(&world);
+    node.set("capture.tables", Vec::<&str>::new()).write_config().expect("write config");
+    assert_contains(&run(&node, "reload"), &["captures go on", "capture remove"]);
+    node.stop(s(60)).expect("stop daemon");
+    node.unset("capture.tables").start().expect("start daemon");
+    await_log(&node, "captures go on", s(60));
+    execute(&node, &rebuild(CHANGES));
+    await_names(&world, &["Anna", "Cy", "Di"]);
+
+    // A table that appears meanwhile is new to the next declaration.
+    execute(&node, "CREATE TABLE notes (id INTEGER PRIMARY KEY); INSERT INTO notes VALUES (1)");
+    node.set("capture.tables", vec!["*"]).write_config().expect("write config");
+    run(&node, "reload");
+    await_i64(&node, "SELECT count(*) FROM outbox_events WHERE event_type = 'notes.snapshot'", 1..=1, s(60));
+    node.stop(s(60)).expect("stop daemon");
+    node.unset("capture.tables").start().expect("start daemon");
+    run(&node, "capture remove people");
+    assert_eq!(query_i64(&node, TRIGGERS), 0);
+}
