@@ -1,5 +1,6 @@
 //! Table copies: `outboxd copy`, `run --copy`, and convergence through crashes.
 
+mod binding;
 mod compare;
 mod gaps;
 mod kills;

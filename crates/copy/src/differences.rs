@@ -46,17 +46,33 @@ pub enum SchemaDifference {
     MissingUnique {
         terms: String,
     },
+    /// The table copies this source, and leaves out the events of the given one.
+    OtherSource {
+        source: String,
+    },
 }
 
 impl SchemaDifference {
     /// Returns whether it keeps the copy from becoming equal, even after a resync.
     pub fn prevents_equality(&self) -> bool {
-        matches!(self, Self::Type { keeps_values: false, .. } | Self::Key { .. } | Self::ExtraUnique { .. })
+        matches!(
+            self,
+            Self::Type { keeps_values: false, .. }
+                | Self::Key { .. }
+                | Self::ExtraUnique { .. }
+                | Self::OtherSource { .. }
+        )
     }
 
     /// Returns whether bringing the table in line takes a new table.
     pub fn needs_rebuild(&self) -> bool {
-        !matches!(self, Self::MissingColumn { .. } | Self::PossibleRename { .. } | Self::OwnColumn { .. })
+        !matches!(
+            self,
+            Self::MissingColumn { .. }
+                | Self::PossibleRename { .. }
+                | Self::OwnColumn { .. }
+                | Self::OtherSource { .. }
+        )
     }
 }
 
@@ -81,6 +97,9 @@ impl fmt::Display for SchemaDifference {
             Self::Key { columns } => write!(f, "the copy has no unique key on ({})", columns.join(", ")),
             Self::ExtraUnique { terms } => write!(f, "only the copy has a unique index on {terms}"),
             Self::MissingUnique { terms } => write!(f, "the copy lacks the unique index on {terms}"),
+            Self::OtherSource { source } => {
+                write!(f, "the table is a copy of the source {source}, and leaves out the events of this database")
+            }
         }
     }
 }

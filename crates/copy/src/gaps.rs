@@ -2,10 +2,10 @@
 
 use rusqlite::Connection;
 
-use super::TableCopy;
 use super::handler::{Divergence, has_source};
+use super::{SourceIdentity, TableCopy};
 use outboxd_capture::count_if_some_have_no_event;
-use outboxd_store::outbox::{origin, stream_gaps};
+use outboxd_store::outbox::stream_gaps;
 use outboxd_store::schema::meta;
 use outboxd_store::sqlite::definition::TableDefinition;
 use outboxd_store::sqlite::error::{Result, Step};
@@ -48,7 +48,7 @@ fn is_new_source(table: &TableCopy, outbox: &Connection, receiver: &Connection) 
     if table.source_column.is_none() {
         return is_empty(table, receiver);
     }
-    let source = origin::source(outbox)?;
+    let source = SourceIdentity::read(outbox, None)?.source;
     Ok(!has_source(receiver, &source, Some(&table.source.aggregate_type))?)
 }
 

@@ -48,8 +48,8 @@ use outboxd_store::schema::dependents;
 use outboxd_store::sqlite::definition::{ColumnDefinition, TableDefinition};
 use outboxd_store::sqlite::error::{Result, StoreError};
 use outboxd_store::suggest;
-pub use setup::{CopySetup, SetupNote, SetupResult, SourceIdentity, TableDifference};
-pub use source::SourceDatabase;
+pub use setup::{CopySetup, SetupNote, SetupResult, TableDifference};
+pub use source::{SourceDatabase, SourceIdentity};
 
 /// Which tables are copied, and where to.
 #[derive(Clone, Debug, Default)]

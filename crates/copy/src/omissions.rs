@@ -6,7 +6,7 @@ use rusqlite::Connection;
 use serde::Serialize;
 
 use super::setup::TableDifference;
-use super::{CopyOptions, CopyPlan, TableCopy, TableDdl};
+use super::{CopyOptions, CopyPlan, SchemaDifference, TableCopy, TableDdl};
 use crate::handler::registry::{self, KnownColumns};
 use outboxd_capture as capture;
 use outboxd_capture::spec::contains;
@@ -134,6 +134,17 @@ impl CopyPlan {
             found.extend(
                 differences.into_iter().map(|difference| TableDifference { table: table.target.clone(), difference }),
             );
+        }
+        Ok(found)
+    }
+
+    /// Returns the tables that leave out the events of `source`, because they copy another one.
+    pub fn other_sources(&self, source: &str, receiver: &Connection) -> Result<Vec<TableDifference>> {
+        let mut found = Vec::new();
+        for table in self.tables.iter().filter(|table| table.source_column.is_none()) {
+            let Some(source) = registry::other_source(receiver, &table.target, source)? else { continue };
+            let difference = SchemaDifference::OtherSource { source };
+            found.push(TableDifference { table: table.target.clone(), difference });
         }
         Ok(found)
     }

@@ -7,7 +7,7 @@ use rusqlite::{Connection, Transaction};
 use serde::{Serialize, Serializer};
 
 use super::differences::SchemaDifference;
-use super::{CopyOptions, CopyPlan, SourceDatabase, TableDdl, rebuild};
+use super::{CopyOptions, CopyPlan, SourceDatabase, SourceIdentity, TableDdl, rebuild};
 use crate::handler::Divergence;
 use crate::handler::registry::{self, Extent, KnownColumns, Registration};
 use outboxd_capture as capture;
@@ -16,14 +16,6 @@ use outboxd_event::Millis;
 use outboxd_store::sqlite::definition::TableDefinition;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
-
-/// How a source appears in its events.
-#[derive(Clone, Debug)]
-pub struct SourceIdentity {
-    pub source: String,
-    /// The value of a source column: the tenant, or else the source.
-    pub name: String,
-}
 
 /// A difference in one table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -110,6 +102,7 @@ impl CopySetup {
                 table: table.target.clone(),
                 label: table.source_column.clone().map(|column| (column, identity.name.clone())),
                 source: identity.source.clone(),
+                has_run: identity.has_run,
                 aggregate_type: table.source.aggregate_type.clone(),
                 names: table.source.names(),
                 gap: table.gap.clone(),
@@ -175,6 +168,10 @@ impl CopySetup {
                 result.note_all(registry::take_over(tx, tables, *extent, self.now)?);
             }
             for table in tables {
+                if let Some(source) = table.bind(tx, alters)? {
+                    let difference = SchemaDifference::OtherSource { source };
+                    result.differences.push(TableDifference { table: table.table.clone(), difference });
+                }
                 table.record_gap(tx)?;
                 result.needs_resync |= table.has_diverged(tx)?;
             }

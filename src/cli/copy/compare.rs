@@ -78,8 +78,11 @@ impl Comparer<'_> {
         }
         tables.iter().for_each(|table| remove_compared_columns(&mut not_compared, table));
         let equal = tables.iter().all(TableComparison::is_equal);
-        let differences =
-            if equal { Vec::new() } else { source.tables().read(|tables| plan.obstacles(tables, receiver))? };
+        let mut differences = Vec::new();
+        if !equal {
+            differences.extend(source.tables().read(|tables| plan.obstacles(tables, receiver))?);
+            differences.extend(plan.other_sources(&source.identity.source, receiver)?);
+        }
         // An event that has arrived during the comparison can still explain a difference.
         let backlog = if equal || before == CopyBacklog::default() {
             CopyBacklog::read(&source.outbox, receiver)?

@@ -115,9 +115,9 @@ impl SourceFiles {
                 Some(RefCell::new(GuestReader::with_locking(&file, report.locking())))
             }
         };
-        let source = identity::source(&outbox)?;
-        let name = tenant.map(String::from).or(identity::tenant(&outbox)?).unwrap_or_else(|| source.clone());
-        Ok(Self { outbox, application, identity: SourceIdentity { source, name } })
+        let tenant = tenant.map(String::from).or(identity::tenant(&outbox)?);
+        let identity = SourceIdentity::read(&outbox, tenant)?;
+        Ok(Self { outbox, application, identity })
     }
 
     pub(super) fn tables(&self) -> SourceDatabase<'_> {

@@ -103,6 +103,11 @@ pub(super) fn copy_diverged(copy: &CopyStatus) -> Description {
 
 pub(super) fn copy_sources_mixed(conflicts: &[SourceConflict]) -> Description {
     let items = shortlist(conflicts.iter().map(ToString::to_string));
+    if conflicts.iter().all(|conflict| matches!(conflict, SourceConflict::LeftOut { .. })) {
+        return Description::new("The copy leaves out the events of another source", items.join(". "))
+            .in_doctor("the events of another source are left out", items.join(". "))
+            .with_items(items, "These events have not changed the copy.");
+    }
     Description::new("The copy mixes rows from different sources", items.join(". "))
         .in_doctor("rows from different sources are not kept apart", items.join(". "))
         .with_items(items, "outboxd does not remove these rows by itself.")

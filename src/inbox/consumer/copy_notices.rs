@@ -11,7 +11,7 @@ pub(super) fn log(durable: &str, notice: &CopyNotice) {
             tracing::warn!(durable, table, source, why, "copy: a table may differ from its source; see `{status}`");
         }
         CopyNotice::Conflict { what } => {
-            tracing::warn!(durable, what, "copy: rows from different sources are not kept apart");
+            tracing::warn!(durable, what, "copy: sources are in conflict");
         }
         CopyNotice::ColumnAdded { table, column } => tracing::info!(durable, table, column, "copy: added a column"),
         CopyNotice::Resynced { table, source, removed: Some(removed) } => {

@@ -5,7 +5,7 @@ use rusqlite::Connection;
 
 use super::{await_comparison, copy_node};
 use crate::support::doctor::DoctorReport;
-use crate::support::{World, await_status, has_problem, problems, run, run_args, s};
+use crate::support::{World, await_status, has_problem, open, problems, run, run_args, s};
 
 const PATTERN: &str = "../saas/tenants/{tenant}.db";
 
@@ -53,7 +53,9 @@ fn rows_of_former_tenants_are_reported_and_stay_until_a_command_removes_them() {
     DoctorReport::run(&hub).assert_finding("copied tables", "warn", "not kept apart", "outboxd copy move core corp");
     let report =
         await_comparison(&hub, PATTERN, "bolt has rows but no file; to remove them, run `outboxd copy remove bolt");
-    assert!(report.contains("core was renamed to corp") && report.contains("id = 2 is only in the copy"), "{report}");
+    assert!(report.contains("core was renamed to corp"), "{report}");
+    let inherited = "SELECT count(*) FROM t WHERE tenant = 'acme' AND v <> 'new'";
+    assert_eq!(open(&hub).query_row(inherited, [], |row| row.get::<_, i64>(0)), Ok(0));
 
     assert_eq!(run(&hub, "copy remove bolt --dry-run"), "t: would remove 2 rows\n");
     assert_eq!(run(&hub, "copy remove bolt"), "t: removed 2 rows\n");

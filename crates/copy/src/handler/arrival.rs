@@ -7,12 +7,13 @@ use rusqlite::Transaction;
 
 use super::change;
 use super::divergence::Divergence;
+use super::names::NameClaim;
 use super::session::CopySession;
 use super::state::{CopiedTable, Origin};
 use outboxd_event::envelope::cloudevent::decode_header;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::{Millis, Seq, time};
-use outboxd_inbox::handlers::HandlerContext;
+use outboxd_inbox::handlers::{HandlerContext, HandlerError};
 use outboxd_inbox::types::TableTarget;
 use outboxd_store::sqlite::error::Result;
 
@@ -24,8 +25,10 @@ pub(super) struct Arrival<'a> {
     pub(super) target: &'a TableTarget,
     /// The aggregate type of the source's table.
     aggregate_type: &'a str,
-    /// The value of the source column: the tenant if the message names one, and otherwise the event's source.
+    /// The value of the source column: the tenant if the message names one and the source keeps that name, and
+    /// otherwise the event's source.
     pub(super) label: Cow<'a, str>,
+    claim: NameClaim,
     /// When the source made the change.
     pub(super) at: Option<Millis>,
 }
@@ -37,8 +40,8 @@ impl<'a> Arrival<'a> {
         context: &'a HandlerContext<'a>,
         target: &'a TableTarget,
         aggregate_type: Option<&'a str>,
-    ) -> Self {
-        let label = if target.source_column.is_none() {
+    ) -> Result<Self> {
+        let name: Cow<'a, str> = if target.source_column.is_none() {
             "".into()
         } else if let Some(tenant) = context.message.headers.get("Outboxd-Tenant").filter(|raw| !raw.is_empty()) {
             decode_header(tenant).unwrap_or(tenant.into())
@@ -47,7 +50,10 @@ impl<'a> Arrival<'a> {
         };
         let at = change::occurred_at(event).or_else(|| time::parse(context.message.headers.get("ce-time")?));
         let aggregate_type = aggregate_type.unwrap_or_default();
-        Self { tx, event, context, session: CopySession::of(context), target, aggregate_type, label, at }
+        let session = CopySession::of(context);
+        let claim = NameClaim::read(tx, session, &event.source, &name, at)?;
+        let label = if matches!(claim, NameClaim::Yields(_)) { Cow::Borrowed(&*event.source) } else { name };
+        Ok(Self { tx, event, context, session, target, aggregate_type, label, claim, at })
     }
 
     pub(super) fn header(&self, name: &str) -> Option<&'a str> {
@@ -59,8 +65,9 @@ impl<'a> Arrival<'a> {
     }
 
     /// Returns the state of the table to which the event is applied.
-    pub(super) fn open(&self, table: &str) -> Result<Rc<CopiedTable>> {
-        self.session.open(self.tx, self.origin(table), Some(self.target))
+    pub(super) fn open(&self, table: &str) -> std::result::Result<Rc<CopiedTable>, HandlerError> {
+        self.claim.settle(self.tx, self.session, &self.event.source, &self.label)?;
+        Ok(self.session.open(self.tx, self.origin(table), Some(self.target))?)
     }
 
     pub(super) fn is_before(&self, time: Millis) -> bool {

@@ -8,6 +8,7 @@
 //! | `displaced` | Keep the rows that conflict with another row |
 //! | `arrival`, `session` | What is known about one event, and during one transaction |
 //! | `state`, `versions`, `divergence` | What is remembered about each table and row, and why a table may differ |
+//! | `binding`, `names` | Keep other sources out of a table, and the rows of an earlier tenant from its successor |
 //! | `routing`, `columns`, `affinity` | Handle the events of tables, columns and types that the copy lacks |
 //! | `hidden`, `own` | Clear the values that the source hides, and keep those that this database hides |
 //! | `resync`, `sweep`, `scan` | Count the rows of a resync, and remove the extra ones |
@@ -38,6 +39,7 @@
 
 mod affinity;
 mod arrival;
+pub mod binding;
 mod cache;
 mod change;
 mod columns;
@@ -45,6 +47,7 @@ mod copier;
 mod displaced;
 pub mod divergence;
 mod hidden;
+mod names;
 mod own;
 mod plan;
 pub(crate) mod registry;
@@ -234,9 +237,11 @@ impl Handler for TableHandler {
         event: &InboundEvent<'_>,
         context: &HandlerContext<'_>,
     ) -> Result<Disposition, HandlerError> {
-        let arrival = Arrival::new(tx, event, context, &self.target, event.aggregate_type.as_deref());
+        let arrival = Arrival::new(tx, event, context, &self.target, event.aggregate_type.as_deref())?;
         let change = RowChange::read(event)?;
         let source_table = change.row.table.clone();
+        let path = Path::of(event, context, &source_table);
+        binding::check(&arrival, &source_table, path)?;
         let mut change = self.direct(change, &arrival.label);
         let Some(plan) = self.plan(&arrival, &mut change)? else { return Ok(Disposition::Stale) };
         if change.image.is_none() {
@@ -246,7 +251,6 @@ impl Handler for TableHandler {
             return Err(HandlerError::Failed(format!("the key column {name:?} is null")));
         }
         let key = RowKey::new(tx, &plan, &change.row)?;
-        let path = Path::of(event, context, &source_table);
         if path.includes(&plan.table) {
             // An echo still uses up a version of its row.
             if let Some(copy) = arrival.session.find(tx, arrival.origin(&plan.table.name))? {

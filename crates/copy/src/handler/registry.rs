@@ -2,6 +2,7 @@
 
 use rusqlite::{Connection, Transaction};
 
+use super::binding;
 use super::displaced;
 use super::divergence::Divergence;
 use super::hidden;
@@ -37,6 +38,7 @@ pub(crate) struct Registration {
     /// The source column and its value.
     pub(crate) label: Option<(String, String)>,
     pub(crate) source: String,
+    pub(crate) has_run: bool,
     pub(crate) aggregate_type: String,
     pub(crate) names: Start,
     /// What the source has, and no event will bring.
@@ -66,10 +68,8 @@ pub(crate) fn script(tables: &[Registration], extent: Extent, now: Millis) -> St
         let Start { key, columns, .. } = table.names.clone();
         let origin = table.origin().params().map(literal).join(", ");
         let column = table.label.as_ref().map_or("NULL".into(), |(column, _)| literal(column));
-        format!(
-            "({origin}, {column},\n    {}, {listed_at}, {is_selected})",
-            literal(&to_json(&Shape::new(key, columns, now)))
-        )
+        let shape = Shape { has_run: table.has_run, ..Shape::new(key, columns, now) };
+        format!("({origin}, {column},\n    {}, {listed_at}, {is_selected})", literal(&to_json(&shape)))
     };
     let is_complete = matches!(extent, Extent::All | Extent::Available);
     format!(
@@ -195,12 +195,15 @@ impl Registration {
     /// Makes this the only source of its rows, and returns the ids of those that are forgotten.
     fn take_over(&self, tx: &Transaction<'_>, now: Millis) -> Result<Vec<String>> {
         const FROM_THE_FUTURE: &str = "DELETE FROM outboxd_copy_rows WHERE copy = ?1 AND at > ?2";
+        const ONLY_NAMED: &str = "DELETE FROM outboxd_copy_tables
+            WHERE table_name = ?1 AND label = '' AND source <> ?2 AND aggregate_type <> ?3 AND NOT has_events";
         let Some(copy) = CopiedTable::find(tx, self.origin())? else { return Ok(Vec::new()) };
         let rivals = copy.rivals(tx)?;
         copy.inherit_columns(tx, rivals.iter())?;
         for rival in &rivals {
             rival.delete(tx)?;
         }
+        tx.execute_cached(ONLY_NAMED, [&*self.table, &*self.source, OWN_CHANGES]).step(WRITE)?;
         // The source's clock was set back, and no event could follow these.
         let has_forgotten = tx.execute_cached(FROM_THE_FUTURE, (copy.id, now)).step(WRITE)? > 0;
         if has_forgotten || !rivals.is_empty() || copy.divergence.as_ref().is_some_and(Divergence::needs_alter) {
@@ -210,6 +213,19 @@ impl Registration {
         let others =
             rivals.into_iter().filter(|rival| rival.aggregate_type != OWN_CHANGES && rival.source != copy.source);
         Ok(others.map(|rival| rival.source).collect())
+    }
+
+    /// Accounts for the events that the table has left out. If it still does so, returns the source that it copies.
+    pub(crate) fn bind(&self, tx: &Transaction<'_>, alters: bool) -> Result<Option<String>> {
+        if self.label.is_none()
+            && let Some(other) = binding::other_source(tx, &self.table, &self.source)?
+        {
+            return Ok(Some(other));
+        }
+        if let Some(copy) = CopiedTable::find(tx, self.origin())? {
+            binding::adopt(tx, &copy, alters)?;
+        }
+        Ok(None)
     }
 
     /// Makes the copy report the gap, unless it has another reason to.
@@ -338,6 +354,11 @@ pub(crate) fn was_listed(conn: &Connection) -> Result<bool> {
 pub(crate) fn sources_of(conn: &Connection, table: &str, label: &str) -> Result<Vec<String>> {
     const SQL: &str = "SELECT source FROM outboxd_copy_tables WHERE table_name = ?1 AND label = ?2";
     if_present(conn, || conn.fetch_all(SQL, [table, label], |row| row.get(0)))
+}
+
+/// Returns the source that a table without a source column copies, if it leaves out the events of `source`.
+pub(crate) fn other_source(conn: &Connection, table: &str, source: &str) -> Result<Option<String>> {
+    if state::exists(conn)? { binding::other_source(conn, table, source) } else { Ok(None) }
 }
 
 fn if_present<T: Default>(conn: &Connection, read: impl FnOnce() -> rusqlite::Result<T>) -> Result<T> {

@@ -8,13 +8,15 @@ use serde::de::DeserializeOwned;
 
 use super::arrival::Arrival;
 use super::divergence::Divergence;
+use super::relay::Path;
 use super::session::Effect;
 use super::state::{CopiedTable, Phase, Resync, Shape, WRITE};
-use super::{routing, sweep};
+use super::{binding, routing, sweep};
 use outboxd_capture::markers::{End, STARTED, Start};
 use outboxd_event::Millis;
 use outboxd_event::headers::RESYNC;
 use outboxd_event::inbound::identity::{EventBody, InboundEvent};
+use outboxd_inbox::handlers::enforcement::Enforcement;
 use outboxd_inbox::handlers::{Handler, HandlerContext, HandlerError};
 use outboxd_inbox::types::{Disposition, TableTarget};
 use outboxd_store::sqlite::error::{Result, Step};
@@ -26,19 +28,25 @@ use outboxd_store::sqlite::statements::CachedStatements;
 pub(crate) struct MarkerHandler(pub(crate) TableTarget);
 
 impl Handler for MarkerHandler {
+    /// A tenant's first marker can move the rows of an earlier tenant.
+    fn enforcement(&self) -> Enforcement {
+        Enforcement { foreign_keys: false, triggers: self.0.fires_triggers }
+    }
+
     fn apply(
         &self,
         tx: &Transaction<'_>,
         event: &InboundEvent<'_>,
         context: &HandlerContext<'_>,
     ) -> std::result::Result<Disposition, HandlerError> {
-        let arrival = Arrival::new(tx, event, context, &self.0, event.aggregate_id.as_deref());
+        let arrival = Arrival::new(tx, event, context, &self.0, event.aggregate_id.as_deref())?;
         let id =
             arrival.header(RESYNC).ok_or_else(|| HandlerError::Failed(format!("the marker has no {RESYNC} header")))?;
         let open = |name: &str| -> std::result::Result<_, HandlerError> {
+            binding::check(&arrival, name, Path::of(event, context, name))?;
             let table = routing::find_table(&arrival, name)?;
             let name = table.as_ref().map(|table| &*table.name).or(self.0.table.as_deref()).unwrap_or(name);
-            Ok(arrival.open(name)?)
+            arrival.open(name)
         };
         let is_current = if event.event_type == STARTED {
             let marker: Start = data(event)?;

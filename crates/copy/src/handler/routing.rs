@@ -6,6 +6,7 @@ use std::rc::Rc;
 use rusqlite::Connection;
 
 use super::arrival::Arrival;
+use super::binding::LEFT_OUT;
 use super::state::{self, CopiedTable, Origin, READ};
 use super::target::TargetTable;
 use outboxd_event::Millis;
@@ -50,6 +51,7 @@ pub(super) fn digest(conn: &Connection) -> Result<u64> {
             Ok(())
         };
         conn.fetch_all(SQL, [], add).step(READ)?;
+        LEFT_OUT.list(conn)?.hash(&mut hasher);
     }
     Ok(hasher.finish())
 }

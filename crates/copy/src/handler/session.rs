@@ -1,6 +1,7 @@
 //! What the table handlers read once, and leave to be done, in one transaction.
 
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use foldhash::{HashMap, HashSet};
@@ -8,11 +9,11 @@ use rusqlite::{Connection, Transaction};
 
 use super::divergence::Divergence;
 use super::relay::{self, RelayedEvents};
-use super::resync;
 use super::routing::AbsentTable;
 use super::state::{self, CopiedTable, Origin, WRITE};
 use super::status::SourceConflict;
 use super::target::TargetTable;
+use super::{binding, names, resync};
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_inbox::handlers::HandlerError;
@@ -31,6 +32,8 @@ struct State {
     /// Counts the times that the cache was emptied.
     changes: u64,
     effects: Vec<Effect>,
+    /// By source: the tables that have left out its events. Unlike an effect, this outlasts the event's rollback.
+    left_out: BTreeMap<String, BTreeSet<String>>,
 }
 
 #[derive(Debug, Default)]
@@ -38,6 +41,10 @@ struct Cache {
     copies: HashMap<String, Option<Rc<CopiedTable>>>,
     tables: HashMap<String, Option<Rc<TargetTable>>>,
     absent: HashMap<String, Rc<AbsentTable>>,
+    /// Whether a table takes the events of an origin that has had none.
+    admitted: HashMap<String, bool>,
+    /// Whether a source has rows under a tenant's name.
+    named: HashMap<String, bool>,
     /// The sources and aggregate types that are known to have other events.
     shared: HashSet<String>,
     /// The sources that have nothing to inherit from `copy init`.
@@ -92,6 +99,11 @@ impl CopySession {
         self.0.borrow_mut().effects.push(effect);
     }
 
+    /// Notes that a table has left out an event of another source.
+    pub(super) fn leave_out(&self, origin: Origin<'_>) {
+        self.0.borrow_mut().left_out.entry(origin.source.into()).or_default().insert(origin.table.into());
+    }
+
     /// Performs what the handlers have left, and returns their notices. `inbox` sweeps the resyncs that are complete.
     pub(super) fn perform_effects(&self, tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<Vec<CopyNotice>> {
         let mut notices = Vec::new();
@@ -103,6 +115,12 @@ impl CopySession {
                 Effect::Relayed(events) => relayed.push(events),
                 Effect::Arrived { copy, generation, rows } => *arrivals.entry((copy, generation)).or_default() += rows,
             }
+        }
+        let left_out = std::mem::take(&mut self.0.borrow_mut().left_out);
+        for (source, tables) in left_out {
+            let new = binding::record(tx, &source, tables)?;
+            let conflict = SourceConflict::left_out(tx, source, &new)?;
+            notices.extend(conflict.map(|conflict| CopyNotice::Conflict { what: conflict.to_string() }));
         }
         relay::set_headers(tx, &relayed)?;
         for (copy, rows) in arrivals {
@@ -147,6 +165,15 @@ impl CopySession {
         self.inherit_registration(conn, origin.source)?;
         let read = || Ok(CopiedTable::find(conn, origin)?.map(Rc::new));
         self.cached(|cache| &mut cache.copies, origin.params().join("\0"), read)
+    }
+
+    pub(super) fn admits(&self, conn: &Connection, origin: Origin<'_>, except: Option<&str>) -> Result<bool> {
+        let read = || binding::admits(conn, origin.table, origin.source, except);
+        self.cached(|cache| &mut cache.admitted, origin.params().join("\0"), read)
+    }
+
+    pub(super) fn has_name(&self, conn: &Connection, source: &str, name: &str) -> Result<bool> {
+        self.cached(|cache| &mut cache.named, [source, name].join("\0"), || names::has_name(conn, source, name))
     }
 
     fn inherit_registration(&self, conn: &Connection, source: &str) -> Result<()> {

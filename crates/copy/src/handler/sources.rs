@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use rusqlite::Transaction;
 use serde::Serialize;
 
+use super::binding;
 use super::divergence::Divergence;
 use super::hidden;
 use super::scan::KeyScan;
@@ -14,6 +15,7 @@ use super::versions::RowKey;
 use outboxd_capture::spec::contains;
 use outboxd_inbox::handlers::HandlerError;
 use outboxd_inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
+use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::suggest;
@@ -138,19 +140,21 @@ fn for_each_partition(
             changed.push(rows);
         }
     }
-    if changed.is_empty() && !is_known {
+    meta::COPY_SET_ASIDE.of(name).delete(tx)?;
+    if changed.is_empty() && !is_known && !binding::LEFT_OUT.of(name).exists(tx)? {
         let names: Vec<String> = tx.fetch_all(NAMES, [], |row| row.get(0)).step(READ)?;
         return Err(StoreError::NotFound(format!("the copy has no source {name}{}", did_you_mean(name, names))));
     }
     Ok(changed)
 }
 
-/// Removes the rows that only this source has written, and forgets the source.
+/// Removes the rows that only this source has written, and forgets the source. If its events are left out, that
+/// is no longer reported.
 ///
 /// # Errors
 /// [`StoreError::NotFound`] if the copy does not know it.
 pub fn remove(tx: &Transaction<'_>, name: &str) -> Result<Vec<SourceRows>> {
-    for_each_partition(tx, name, |partition| {
+    let mut changed = for_each_partition(tx, name, |partition| {
         let mut rows = partition.dissolve(tx, None)?;
         if partition.chosen.iter().any(|copy| copy.has_events) {
             for other in partition.others.iter().filter(|other| other.aggregate_type != OWN_CHANGES) {
@@ -159,7 +163,13 @@ pub fn remove(tx: &Transaction<'_>, name: &str) -> Result<Vec<SourceRows>> {
             }
         }
         Ok(Some(rows))
-    })
+    })?;
+    for table in binding::dismiss(tx, name)? {
+        if !changed.iter().any(|rows| rows.table.eq_ignore_ascii_case(&table)) {
+            changed.push(SourceRows { table, ..SourceRows::default() });
+        }
+    }
+    Ok(changed)
 }
 
 /// Gives the rows of a source another value in the source column. Where that has the same row already, it is kept.
@@ -167,60 +177,76 @@ pub fn remove(tx: &Transaction<'_>, name: &str) -> Result<Vec<SourceRows>> {
 /// # Errors
 /// [`StoreError::NotFound`] if the copy does not know the source, and [`StoreError::Refused`] if `to` is another one.
 pub fn relabel(tx: &Transaction<'_>, from: &str, to: &str) -> Result<Vec<SourceRows>> {
+    for_each_partition(tx, from, |partition| move_rows(tx, partition, to))
+}
+
+/// Gives the rows that a source has under a tenant's `name` the source as their value in the source column.
+pub(super) fn set_aside(tx: &Transaction<'_>, source: &str, name: &str) -> std::result::Result<(), HandlerError> {
+    for partition in Partition::all(tx, source)? {
+        if partition.chosen.iter().any(|copy| copy.label == name) {
+            move_rows(tx, &partition, source)?;
+            partition.chosen.iter().try_for_each(|copy| copy.delete(tx))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns `None` if the rows have the value `to` already.
+fn move_rows(
+    tx: &Transaction<'_>,
+    partition: &Partition,
+    to: &str,
+) -> std::result::Result<Option<SourceRows>, HandlerError> {
     const INHERIT: &str = "INSERT INTO outboxd_copy_rows SELECT ?2, key, version, at, 0 FROM outboxd_copy_rows
         WHERE copy = ?1 ON CONFLICT DO NOTHING";
     const INHERIT_SHAPE: &str = "UPDATE outboxd_copy_tables
         SET shape = coalesce(shape, (SELECT shape FROM outboxd_copy_tables WHERE id = ?1)) WHERE id = ?2";
     const IS_RENAMED: &str = "SELECT 1 FROM outboxd_copy_tables WHERE source = ?1 AND label <> ?2 AND has_events
         AND recency > (SELECT recency FROM outboxd_copy_tables WHERE id = ?3)";
-    for_each_partition(tx, from, |partition| {
-        let table = &partition.scan.plan.table.name;
-        if !partition.is_merged {
-            return Err(HandlerError::Failed(format!("the table {table} has no source column")));
+    let table = &partition.scan.plan.table.name;
+    if !partition.is_merged {
+        return Err(HandlerError::Failed(format!("the table {table} has no source column")));
+    }
+    if partition.chosen.iter().any(|copy| copy.label == to) {
+        return Ok(None);
+    }
+    let is_stranger = |heir: &CopiedTable| partition.chosen.iter().all(|copy| copy.source != heir.source);
+    let (strangers, heirs): (Vec<_>, Vec<_>) =
+        CopiedTable::select(tx, "table_name = ?1 AND label = ?2 AND has_events", [table, to])?
+            .into_iter()
+            .partition(|heir| !partition.chosen.is_empty() && is_stranger(heir));
+    // One that has been renamed too has yet to be moved, as when two tenants swap their names.
+    for stranger in &strangers {
+        if tx.exists(IS_RENAMED, (&stranger.source, to, stranger.id))? {
+            continue;
         }
-        if partition.chosen.iter().any(|copy| copy.label == to) {
-            return Ok(None);
+        return Err(HandlerError::Failed(format!(
+            "{to} has rows of another source in {table}; if those rows are obsolete, run `{}` first",
+            suggest!(CopyRemove, stranger.source)
+        )));
+    }
+    let mut rows = partition.dissolve(tx, Some((to, &heirs)))?;
+    rows.needs_resync |= !strangers.is_empty() || !partition.others.is_empty();
+    // `copy init` may have named the source that the file had before it first published.
+    for copy in partition.chosen.iter().filter(|copy| copy.has_events) {
+        let origin = Origin { table, label: to, source: &copy.source, aggregate_type: &copy.aggregate_type };
+        let heir = CopiedTable::activate(tx, origin, copy.source_column.as_deref())?;
+        tx.execute_cached(INHERIT, [copy.id, heir.id])
+            .and(tx.execute_cached(INHERIT_SHAPE, [copy.id, heir.id]))
+            .step(WRITE)?;
+        if let Some(heir) = CopiedTable::get(tx, heir.id)? {
+            heir.inherit_columns(tx, std::iter::once(copy))?;
+            let published = heir.shape.as_ref().map_or(&[][..], |shape| &shape.columns);
+            let vanished = copy.shape.iter().flat_map(|shape| &shape.columns).filter(|name| !contains(published, name));
+            rows.needs_resync |= hidden::find_stale_column(tx, &heir, &partition.scan.plan.table, vanished)?.is_some();
         }
-        let is_stranger = |heir: &CopiedTable| partition.chosen.iter().all(|copy| copy.source != heir.source);
-        let (strangers, heirs): (Vec<_>, Vec<_>) =
-            CopiedTable::select(tx, "table_name = ?1 AND label = ?2 AND has_events", [table, to])?
-                .into_iter()
-                .partition(|heir| !partition.chosen.is_empty() && is_stranger(heir));
-        // One that has been renamed too has yet to be moved, as when two tenants swap their names.
-        for stranger in &strangers {
-            if tx.exists(IS_RENAMED, (&stranger.source, to, stranger.id))? {
-                continue;
-            }
-            return Err(HandlerError::Failed(format!(
-                "{to} has rows of another source in {table}; if those rows are obsolete, run `{}` first",
-                suggest!(CopyRemove, stranger.source)
-            )));
+        let divergence = match &copy.divergence {
+            None if rows.needs_resync => Some(Divergence::Altered),
+            known => known.clone(),
+        };
+        if let Some(divergence) = divergence {
+            heir.set_divergence(tx, &divergence)?;
         }
-        let mut rows = partition.dissolve(tx, Some((to, &heirs)))?;
-        rows.needs_resync |= !strangers.is_empty() || !partition.others.is_empty();
-        // `copy init` may have named the source that the file had before it first published.
-        for copy in partition.chosen.iter().filter(|copy| copy.has_events) {
-            let origin = Origin { table, label: to, source: &copy.source, aggregate_type: &copy.aggregate_type };
-            let heir = CopiedTable::activate(tx, origin, copy.source_column.as_deref())?;
-            tx.execute_cached(INHERIT, [copy.id, heir.id])
-                .and(tx.execute_cached(INHERIT_SHAPE, [copy.id, heir.id]))
-                .step(WRITE)?;
-            if let Some(heir) = CopiedTable::get(tx, heir.id)? {
-                heir.inherit_columns(tx, std::iter::once(copy))?;
-                let published = heir.shape.as_ref().map_or(&[][..], |shape| &shape.columns);
-                let vanished =
-                    copy.shape.iter().flat_map(|shape| &shape.columns).filter(|name| !contains(published, name));
-                rows.needs_resync |=
-                    hidden::find_stale_column(tx, &heir, &partition.scan.plan.table, vanished)?.is_some();
-            }
-            let divergence = match &copy.divergence {
-                None if rows.needs_resync => Some(Divergence::Altered),
-                known => known.clone(),
-            };
-            if let Some(divergence) = divergence {
-                heir.set_divergence(tx, &divergence)?;
-            }
-        }
-        Ok(Some(rows))
-    })
+    }
+    Ok(Some(rows))
 }

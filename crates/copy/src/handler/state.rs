@@ -50,11 +50,14 @@ pub(super) struct Shape {
     /// The columns of which events have omitted values. Only recorded for [`OWN_CHANGES`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) omitted: Vec<String>,
+    /// The source had run when a command recorded it, so its name is final. Only matters until the first event.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_run: bool,
 }
 
 impl Shape {
     pub(super) fn new(key: Vec<String>, columns: Vec<String>, at: Millis) -> Self {
-        Self { key, columns, at, unaltered_since: None, omitted: Vec::new() }
+        Self { key, columns, at, unaltered_since: None, omitted: Vec::new(), has_run: false }
     }
 
     /// Returns whether these are its columns, in any order.

@@ -7,12 +7,17 @@ use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::binding::LEFT_OUT;
 use super::displaced;
 use super::divergence::Divergence;
 use super::state::{self, CopiedTable, OWN_CHANGES, READ, Resync, parse};
+use outboxd_capture::spec::contains;
 use outboxd_event::{Millis, time};
+use outboxd_store::schema::meta::COPY_SET_ASIDE;
 use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::suggest;
+use outboxd_store::suggestion::Target;
 
 /// A resync that makes no progress for this long is reported.
 const STALL_MILLIS: Millis = 300_000;
@@ -26,7 +31,7 @@ const NAMED_SOURCES: usize = 5;
 pub struct CopyStatus {
     /// The tables, by name.
     pub tables: Vec<CopiedTableStatus>,
-    /// The sources whose rows are mixed or left behind.
+    /// The sources whose rows are mixed, left behind or left out.
     pub conflicts: Vec<SourceConflict>,
 }
 
@@ -65,7 +70,7 @@ pub struct ResyncStatus {
     pub expected: Option<u64>,
 }
 
-/// Sources that are not kept apart.
+/// Sources that compete for a table or a name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum SourceConflict {
@@ -76,7 +81,16 @@ pub enum SourceConflict {
         /// A few of the sources, oldest first.
         sources: Vec<String>,
     },
-    /// A tenant has the name of an earlier one, and inherits its rows.
+    /// The events of a source are not applied, because their tables copy another source and have no source column.
+    LeftOut {
+        /// The source of the events.
+        source: String,
+        /// A few of the tables.
+        tables: Vec<String>,
+        /// The copy has rows of this source in other tables.
+        has_rows: bool,
+    },
+    /// A tenant has the name of an earlier one, whose rows are still in the copy.
     Reused {
         /// The name of the tenant.
         name: String,
@@ -97,6 +111,33 @@ pub enum SourceConflict {
 }
 
 impl SourceConflict {
+    /// Returns the conflict of a source whose events were left out of `tables`, unless the copy has none of those.
+    pub(super) fn left_out(conn: &Connection, source: String, tables: &[String]) -> Result<Option<Self>> {
+        const TABLES: &str = "SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name";
+        const HAS_ROWS: &str = "SELECT 1 FROM outboxd_copy_tables WHERE source = ?1 AND has_events
+            AND table_name IN (SELECT name FROM sqlite_master WHERE type = 'table')";
+        if tables.is_empty() {
+            return Ok(None);
+        }
+        let existing: Vec<String> = conn.fetch_all(TABLES, [], |row| row.get(0)).step(READ)?;
+        let tables = Vec::from_iter(existing.into_iter().filter(|name| contains(tables, name)).take(NAMED_SOURCES));
+        let has_rows = conn.exists(HAS_ROWS, [&source]).step(READ)?;
+        Ok((!tables.is_empty()).then_some(Self::LeftOut { source, tables, has_rows }))
+    }
+
+    /// Returns the first few sources that are left out, and that `copy remove` has not dismissed.
+    fn all_left_out(conn: &Connection) -> Result<Vec<Self>> {
+        let mut conflicts = Vec::new();
+        for source in LEFT_OUT.list(conn)? {
+            let Some(known) = LEFT_OUT.of(&source).get(conn)?.filter(|known| !known.is_dismissed) else { continue };
+            conflicts.extend(Self::left_out(conn, source, &known.tables)?);
+            if conflicts.len() == NAMED_SOURCES {
+                break;
+            }
+        }
+        Ok(conflicts)
+    }
+
     /// Returns the conflicts that the first event of a table and source reveals.
     pub(super) fn of(conn: &Connection, copy: &CopiedTable) -> Result<Vec<Self>> {
         const FORMER_NAME: &str = "source = ?1 AND label NOT IN ('', ?2) AND has_events";
@@ -129,11 +170,27 @@ impl fmt::Display for SourceConflict {
                 suggest!(CopyRemove, "NAME"),
                 suggest!(CopyInit, "SOURCE", "COPY", "--alter")
             ),
+            Self::LeftOut { source, tables, has_rows } => {
+                write!(
+                    f,
+                    "the events of the source {source} are not applied to {}, where the copy has another source. If \
+                     {source} is your source database with a new name or a new outbox, run `{}`, and then `{}` at the source. ",
+                    tables.join(", "),
+                    suggest!(CopyInit, "SOURCE", "COPY", "--alter"),
+                    suggest!(CopyResync).render(&Target::default())
+                )?;
+                // `copy remove` would delete the rows that the source has in the other tables.
+                if *has_rows {
+                    return f.write_str("To copy both sources, use a source column, or a copy for each source");
+                }
+                write!(f, "If {source} does not belong in the copy, run `{}`", suggest!(CopyRemove, source))
+            }
             Self::Reused { name, earlier } => write!(
                 f,
                 "{name} is a new database, and the copy still has the rows of an earlier database with that name; \
-                 remove the old rows with `{}`",
-                suggest!(CopyRemove, earlier)
+                 remove the old rows with `{}`. If the earlier database was renamed, run `{}` instead",
+                suggest!(CopyRemove, earlier),
+                suggest!(CopyMove, earlier, "NAME")
             ),
             Self::Renamed { from, to } => {
                 write!(
@@ -206,7 +263,11 @@ impl CopyStatus {
             let displaced = displaced.get(&table.to_ascii_lowercase()).copied().unwrap_or(0);
             summary.finish(table, displaced)
         }));
-        Ok((!tables.is_empty()).then(|| Self { tables, conflicts: sources.conflicts() }))
+        if tables.is_empty() {
+            return Ok(None);
+        }
+        let conflicts = [SourceConflict::all_left_out(conn)?, sources.set_aside(conn)?, sources.conflicts()].concat();
+        Ok(Some(Self { tables, conflicts }))
     }
 
     /// Returns whether a table may differ from its source.
@@ -281,6 +342,17 @@ impl SourceNames {
         }
         add(&mut self.of_label, &entry.label, &entry.source);
         add(&mut self.labels, &entry.source, &entry.label);
+    }
+
+    /// Returns the sources that have lost their name. One that lives on under another name is reported as renamed.
+    fn set_aside(&self, conn: &Connection) -> Result<Vec<SourceConflict>> {
+        let mut conflicts = Vec::new();
+        for earlier in COPY_SET_ASIDE.list(conn)? {
+            let is_nameless = self.labels.get(&earlier).is_some_and(|labels| labels.last() == Some(&earlier));
+            let name = COPY_SET_ASIDE.of(&earlier).get(conn)?.filter(|_| is_nameless);
+            conflicts.extend(name.map(|name| SourceConflict::Reused { name, earlier }));
+        }
+        Ok(conflicts)
     }
 
     fn conflicts(self) -> Vec<SourceConflict> {

@@ -14,7 +14,7 @@ use outboxd_capture::external::write::job::STAMP;
 use outboxd_capture::inline::backfill::{cursor_key, missed};
 use outboxd_capture::inline::redefined::DEFINITIONS;
 use outboxd_copy as copy;
-use outboxd_copy::handler::{divergence::Divergence, sweep::SWEEPS};
+use outboxd_copy::handler::{binding::LEFT_OUT, divergence::Divergence, sweep::SWEEPS};
 use outboxd_inbox as inbox;
 use outboxd_relay::webhook;
 use outboxd_store::outbox::destinations::{self, DESTINATIONS, Destination};
@@ -69,6 +69,7 @@ inbox_first_unknown:audit = {"stream_created":"x","acked_seq":3,"last_seen":{"st
 inbox_former_source:audit = {"source":"shop","last_seq":3,"highest_seq":4,"rewound_from":{"stream_seq":3,"stored_at":9}}
 copy missed = {"kind":"missed_events"}
 copy discarded shop = {"kind":"discarded_events"}
+copy left out forum = {"tables":["people"],"is_dismissed":false}
 copy sweep 1 = {"inbox":"","copy":1,"cursor":[7],"removed":2}
 "#;
 
@@ -127,6 +128,7 @@ fn decode(conn: &Connection, key: &str) -> Result<Value> {
         "inbox_former_source:audit" => json(inbox::store::twin::FORMER_SOURCE.of("audit").get(conn)),
         "copy missed" => json(meta::COPY_MISSED.typed::<Divergence>().get(conn)),
         "copy discarded shop" => json(meta::COPY_DISCARDED.typed::<Divergence>().of("shop").get(conn)),
+        "copy left out forum" => json(LEFT_OUT.of("forum").get(conn)),
         "copy sweep 1" => json(SWEEPS.of(1).get(conn)),
         other => panic!("{other} has no reader"),
     }

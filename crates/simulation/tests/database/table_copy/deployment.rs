@@ -30,6 +30,8 @@ pub(super) struct Deployment {
     purged: usize,
     pub(super) copy: Receiver,
     pub(super) options: CopyOptions,
+    /// How the source appears in its next events, and to `copy init`.
+    pub(super) identity: SourceIdentity,
     pub(super) random: Generator,
     /// How long each transaction of a resync writes.
     pub(super) budget: Duration,
@@ -56,8 +58,9 @@ impl Deployment {
         let options = CopyOptions::default();
         let random = Generator::new(0);
         let budget = Duration::ZERO;
+        let identity = SourceIdentity { source: SOURCE.into(), name: SOURCE.into(), has_run: true };
         let mut this =
-            Self { kind, source, published: 0, stream: Vec::new(), purged: 0, copy, options, random, budget };
+            Self { kind, source, published: 0, stream: Vec::new(), purged: 0, copy, options, identity, random, budget };
         this.tables().iter().for_each(|table| this.capture(table));
         this
     }
@@ -94,7 +97,7 @@ impl Deployment {
 
     /// Appends the new events to the stream, in any order across rows.
     pub(super) fn publish(&mut self) {
-        let events = take_events(self.source.outbox(), SOURCE, &mut self.published);
+        let events = take_events(self.source.outbox(), &self.identity.source, &mut self.published);
         self.stream.extend(shuffle(&mut self.random, events));
         tick();
     }
@@ -157,8 +160,7 @@ impl Deployment {
         let copy = &self.copy.site;
         let mut setup = CopySetup::new(tick());
         let plan = CopyPlan::read(source, outbox, Some(&copy.conn), &self.options).unwrap();
-        let identity = SourceIdentity { source: SOURCE.into(), name: SOURCE.into() };
-        setup.add(SourceDatabase::Outbox(source), &identity, &plan, &self.options).unwrap();
+        setup.add(SourceDatabase::Outbox(source), &self.identity, &plan, &self.options).unwrap();
         setup
     }
 

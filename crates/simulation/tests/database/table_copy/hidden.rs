@@ -205,6 +205,7 @@ fn resync_clears_a_former_column_only_in_the_rows_of_its_source() {
 #[test]
 fn column_that_another_source_publishes_in_the_same_rows_is_kept() {
     let mut site = Deployment::new(Kind::Inline, TABLE, ROWS);
+    site.copy.add_earlier_writer("site");
     site.stream.extend(Site::captured(TABLE).change("INSERT INTO t VALUES (1, 'Ann', 'theirs')"));
     exclude_note_in(&mut site);
     site.resync();
@@ -289,6 +290,23 @@ fn secret_that_the_copy_had_before_is_cleared_unless_it_may_be_its_own() {
     captured.apply(&events);
     assert_eq!(captured.site.texts("SELECT note FROM t"), [HASH]);
     captured.assert_divergence("may be its own");
+}
+
+#[test]
+fn secret_setting_of_two_nodes_from_one_file_survives_a_change_by_the_peer() {
+    let rows = "INSERT INTO t VALUES (1, 'smtp_password', 'Xk29fq71'), (2, 'motto', 'old')";
+    let mut owner = Receiver::new(&format!("{TABLE}; {rows}"));
+    owner.site.capture("t", CaptureOptions::default());
+    let mut plain = Receiver::new(&format!("{TABLE}; {rows}"));
+    let mut peer = Site::new("peer", &format!("{TABLE}; {rows}"));
+    peer.capture("t", CaptureOptions::default());
+    for _ in 0..2 {
+        let events = omit_note(peer.change("UPDATE t SET note = note || '!'"));
+        owner.apply(&events);
+        plain.apply(&events);
+        assert_eq!(notes(&owner.site), ["motto NULL", "smtp_password 'Xk29fq71'"]);
+        assert_eq!(notes(&plain.site), ["motto NULL", "smtp_password NULL"]);
+    }
 }
 
 #[test]

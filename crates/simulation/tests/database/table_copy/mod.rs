@@ -1,5 +1,6 @@
 //! The table handler, fed with the events of real captures.
 
+mod binding;
 mod deployment;
 mod disturbances;
 mod events;
@@ -260,6 +261,14 @@ impl Receiver {
     fn restart(&mut self, seq: u64) {
         self.inbox = Inbox::new(self.inbox.settings.clone(), &Handlers::new(), &TableCopier);
         self.seq = seq;
+    }
+
+    /// Records that a source has written the table `t`, which an earlier release has allowed every source to do.
+    fn add_earlier_writer(&self, source: &str) {
+        self.site.run(&format!(
+            "INSERT INTO outboxd_copy_tables (table_name, label, source, aggregate_type, has_events)
+            VALUES ('t', '', '{source}', 't', 1)"
+        ));
     }
 
     fn status(&self) -> CopyStatus {

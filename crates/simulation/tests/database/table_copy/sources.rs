@@ -7,7 +7,7 @@ use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_inbox::types::{HandlerAction, TableTarget};
 
 use super::deployment::Deployment;
-use super::{Receiver, Site};
+use super::{Receiver, Site, tick};
 use crate::capture::kinds::Kind;
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, v)";
@@ -33,8 +33,9 @@ fn rows(hub: &Receiver) -> Vec<String> {
 }
 
 #[test]
-fn second_source_is_reported_and_stops_the_sweep_until_it_is_removed() {
+fn second_source_of_an_earlier_release_is_reported_and_stops_the_sweep_until_it_is_removed() {
     let mut site = Deployment::new(Kind::Inline, TABLE, "INSERT INTO t VALUES (1, 'first'), (2, 'first')");
+    site.copy.add_earlier_writer("other");
     site.stream.extend(source("other").change("INSERT INTO t VALUES (2, 'second'), (3, 'second')"));
     site.resync();
     let status = site.copy.status();
@@ -67,9 +68,49 @@ fn tenant_with_the_name_of_an_earlier_one_is_reported_and_keeps_its_own_rows() {
     hub.apply(&of_tenant("acme", source("old").change("INSERT INTO t VALUES (1, 'old'), (2, 'old')")));
     hub.apply(&of_tenant("acme", source("new").change("INSERT INTO t VALUES (1, 'new')")));
     assert_eq!(hub.status().conflicts, [SourceConflict::Reused { name: "acme".into(), earlier: "old".into() }]);
-    assert_eq!(rows(&hub), ["acme 1 new", "acme 2 old"]);
+    assert_eq!(rows(&hub), ["acme 1 new", "old 1 old", "old 2 old"]);
     hub.site.write(|tx| sources::remove(tx, "old"));
     assert_eq!((rows(&hub), hub.status().conflicts), (vec!["acme 1 new".to_owned()], vec![]));
+}
+
+#[test]
+fn new_tenant_inherits_no_rows_in_a_table_that_it_has_not_written() {
+    let mut hub = hub();
+    hub.site.run("CREATE TABLE u (tenant TEXT, id INTEGER, PRIMARY KEY (tenant, id))");
+    let mut old = Site::captured(&format!("{TABLE}; CREATE TABLE u (id INTEGER PRIMARY KEY)"));
+    hub.apply(&of_tenant("acme", old.change("INSERT INTO u VALUES (1)")));
+    hub.apply(&of_tenant("acme", source("new").change("INSERT INTO t VALUES (1, 'new')")));
+    assert_eq!(hub.site.texts("SELECT tenant FROM u"), ["site"]);
+}
+
+#[test]
+fn late_or_replayed_events_of_an_earlier_tenant_do_not_take_the_name_back() {
+    let mut hub = hub();
+    let mut old = source("old");
+    let early = of_tenant("acme", old.change("INSERT INTO t VALUES (1, 'old')"));
+    hub.apply(&early);
+    tick();
+    hub.apply(&of_tenant("acme", source("new").change("INSERT INTO t VALUES (1, 'new')")));
+    hub.apply(&of_tenant("acme", old.change("UPDATE t SET v = 'late'")));
+    assert_eq!(rows(&hub), ["acme 1 new", "old 1 late"]);
+
+    hub.site.write(|tx| sources::remove(tx, "old"));
+    hub.site.run("DELETE FROM processed_events");
+    hub.apply(&early);
+    assert_eq!(rows(&hub), ["acme 1 new", "old 1 old"]);
+    assert_eq!(hub.status().conflicts, [SourceConflict::Reused { name: "acme".into(), earlier: "old".into() }]);
+}
+
+#[test]
+fn renamed_tenant_whose_name_was_reused_gets_its_rows_back() {
+    let mut hub = hub();
+    let mut old = source("old");
+    hub.apply(&of_tenant("acme", old.change("INSERT INTO t VALUES (1, 'old'), (2, 'old')")));
+    hub.apply(&of_tenant("acme", source("new").change("INSERT INTO t VALUES (1, 'new')")));
+    hub.site.write(|tx| sources::relabel(tx, "old", "inc"));
+    hub.apply(&of_tenant("inc", old.change("DELETE FROM t WHERE id = 2")));
+    assert_eq!(rows(&hub), ["acme 1 new", "inc 1 old"]);
+    assert_eq!((hub.status().conflicts, hub.divergences()), (vec![], vec![]));
 }
 
 #[test]

@@ -243,6 +243,10 @@ keys! {
     /// By source, a newline and the aggregate type: the divergence from a discarded event, until the copy gets its
     /// table.
     pub COPY_DISCARDED: Family<Json> = "copy discarded ";
+    /// By source: the tables that have left out its events, because they copy another source.
+    pub COPY_LEFT_OUT: Family<Json> = "copy left out ";
+    /// By source: the tenant's name that another source has taken from it.
+    pub COPY_SET_ASIDE: Family<Text> = "copy set aside ";
     /// By the id of a copied table: the cursor of its sweep. Without the cursor, the resync is reported as unfinished.
     pub COPY_SWEEP: Family<Cache> = "copy sweep ";
 }
