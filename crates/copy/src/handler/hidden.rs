@@ -19,6 +19,7 @@ use super::own;
 use super::plan::WritePlan;
 use super::state::{CopiedTable, OWN_CHANGES};
 use super::target::{TargetColumn, TargetTable};
+use outboxd_capture::secrets::rows::is_secret_name;
 use outboxd_capture::secrets::values::contains_secret;
 use outboxd_capture::spec::contains;
 use outboxd_inbox::handlers::HandlerError;
@@ -149,9 +150,21 @@ impl StoredRow<'_> {
         }
     }
 
+    /// Returns whether the form of a stored value, or the name of its row, shows that it is a secret.
+    ///
+    /// Any column may hold the name, because only the capture knows which one does after a migration. The stored row
+    /// counts, since the event lacks a name that is excluded.
     fn has_secret(&self, row: &Row<'_>, column: &TargetColumn) -> Result<bool> {
-        let stored = self.value(row, column)?;
-        Ok(stored.is_some_and(|value| value.as_value().as_bytes().is_ok_and(contains_secret)))
+        let Some(stored) = self.value(row, column)?.filter(|value| *value != SqlValue::Null) else { return Ok(false) };
+        if stored.as_value().as_bytes().is_ok_and(contains_secret) {
+            return Ok(true);
+        }
+        for other in self.plan.table.columns.iter().filter(|other| other.name != column.name) {
+            if self.value(row, other)?.is_some_and(|name| is_secret_name(name.as_value())) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns whether the stored value is neither NULL nor the column's default.

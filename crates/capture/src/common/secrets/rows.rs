@@ -149,6 +149,11 @@ impl RowRules {
     }
 }
 
+/// Returns whether a value, as the name of a setting, makes any capture omit that setting's value.
+pub fn is_secret_name(name: ValueRef<'_>) -> bool {
+    NameRules::STRICTEST.is_secret(name)
+}
+
 /// Returns whether the rows of a capture are checked for secrets. They are not checked if the capture has an allow-list,
 /// because the operator has then decided about every column.
 pub(crate) fn has_judged_rows(spec: &CaptureSpec) -> bool {

@@ -63,6 +63,9 @@ pub(super) struct NameRules {
 }
 
 impl NameRules {
+    /// The rules that find every name that those of any table find.
+    pub(super) const STRICTEST: Self = Self { is_for_settings: true, version: SecretRules::Former };
+
     pub(super) fn of(table: &str, spec: &CaptureSpec, version: SecretRules) -> Self {
         // A renamed table keeps its former name as its type.
         Self { is_for_settings: is_named_for_settings(table) || is_named_for_settings(&spec.aggregate_type), version }
