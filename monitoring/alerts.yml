@@ -392,8 +392,8 @@ groups:
         annotations:
           summary: changes to a captured table on {{ $labels.instance }} were not captured
           description: >-
-            A migration rebuilt or dropped a captured table. `outboxd status` shows which tables and when. Run
-            `outboxd capture backfill --missed` to publish their current rows.
+            A captured table lacks its triggers, or could not be compared after a migration. `outboxd status` shows
+            which tables, and what to do.
           runbook_url: docs/troubleshooting.md#outboxdcaptureincomplete
 
       - alert: OutboxdChangesMissed

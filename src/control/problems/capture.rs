@@ -161,6 +161,19 @@ pub(super) fn erased_rows_returned(rows: &[String]) -> Description {
     Description::with_fix("Erased rows have come back", &cause, &fix)
 }
 
+/// The trigger of an inline capture puts the values of a deleted row into its event.
+pub(super) fn erased_inline_rows_returned(rows: &[String]) -> Description {
+    let cause = format!("{} appeared in the database again, as after a restore, and was not sent", abridged(rows));
+    let fix = format!(
+        "run `{}`, and delete those rows in the application, unless their ids have been reused for other data; then run \
+         `{}` for each row, with --related if you used it for the first erasure, and `{}`",
+        suggest!(Pause),
+        suggest!(Erase, "--aggregate", "TYPE/ID", "--reason", "TEXT"),
+        suggest!(Resume)
+    );
+    Description::with_fix("Erased rows have come back", &cause, &fix)
+}
+
 pub(super) fn resync_due() -> Description {
     let cause = "a restore has undone changes that copies and other readers of the stream still have";
     Description::with_fix("Copies may differ from this database", cause, &format!("run `{}`", suggest!(CopyResync)))

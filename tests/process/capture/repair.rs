@@ -87,6 +87,15 @@ fn restore_returns_the_readers_to_the_backup_without_the_erased_rows() {
         await_names(&world, &["Ann", "Bob"]);
         assert_eq!(status["capture"]["erased_rows_returned"], json!(["people/3"]));
         assert!(!has_problem(&status, "resync_due"), "{status}");
+
+        run(&node, "pause");
+        execute(&node, "DELETE FROM people WHERE id = 3");
+        run(&node, "erase --aggregate people/3 --reason request --yes");
+        run(&node, "resume");
+        await_outbox(&node, "pending", 0..=0, s(60));
+        let messages = world.client().messages("EVENTS").expect("read stream");
+        assert!(messages.iter().all(|message| !String::from_utf8_lossy(&message.payload).contains("\"Cy\"")));
+        await_status(&node, "no report", s(60), |status| !has_problem(status, "erased_rows_returned"));
     }
 }
 

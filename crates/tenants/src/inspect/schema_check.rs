@@ -11,7 +11,7 @@ use crate::types::WithStats;
 use outboxd_capture as capture;
 use outboxd_capture::declared::Declarations;
 use outboxd_capture::inline::health::{self, CaptureProblem, SchemaStamp};
-use outboxd_capture::inline::reconcile::requests;
+use outboxd_capture::inline::reconcile::{self, requests};
 use outboxd_capture::inline::{declared, sidecar};
 use outboxd_core::maintenance::dropped_tables;
 use outboxd_event::Millis;
@@ -134,6 +134,7 @@ impl Inspector<'_> {
                 }
                 checked => checked?,
             };
+            let needs_comparison = needs_comparison || reconcile::has_rebuilt_table(conn).unwrap_or(false);
             let is_undeclared = declared::has_work(conn, &self.settings.declarations).unwrap_or(false);
             (is_outdated || is_undeclared || needs_comparison || !repair::missing(conn)?.is_empty(), warnings)
         } else {

@@ -76,6 +76,7 @@ pub(super) struct SavedCapture {
     pub(super) aggregate_type: String,
     /// The names in events of the columns that the hashes cover, if all hashes cover the same ones.
     pub(super) columns: Option<Vec<String>>,
+    pub(super) root_page: Option<i64>,
     /// The table has been read to its end. Earlier releases saved only such tables.
     #[serde(default = "always")]
     pub(super) is_complete: bool,
@@ -139,6 +140,11 @@ pub(super) struct Comparison {
 }
 
 impl Header {
+    fn read(file: &Connection) -> Result<Self> {
+        let json: Option<String> = file.fetch_optional("SELECT json FROM header", [], |row| row.get(0))?;
+        serde_json::from_str(json.as_deref().unwrap_or("{}")).map_err(|_| ReconcileError::Damaged)
+    }
+
     pub(super) fn captures(&self) -> impl Iterator<Item = (i64, &SavedCapture)> {
         (0..).zip(&self.captures).filter_map(|(index, saved)| Some((index, saved.as_ref()?)))
     }
@@ -177,6 +183,16 @@ pub(super) fn database_path(conn: &Connection) -> Option<&Path> {
 /// Returns whether the database has a baseline.
 pub fn exists(conn: &Connection) -> bool {
     database_path(conn).is_some_and(|database| path(database).symlink_metadata().is_ok())
+}
+
+/// Returns the header without locking the baseline, or `None` if there is no baseline.
+pub(super) fn read_header(conn: &Connection) -> Result<Option<Header>> {
+    let Some(database) = database_path(conn).filter(|_| exists(conn)) else { return Ok(None) };
+    let file = Connection::open_with_flags(
+        path(database),
+        OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NOFOLLOW,
+    )?;
+    Header::read(&file).map(Some)
 }
 
 /// Makes `file` the baseline of a database.
@@ -220,9 +236,7 @@ impl Baseline {
             0 => file.execute_batch(&format!("{TABLES}; PRAGMA user_version = {FORMAT}"))?,
             _ => return Err(ReconcileError::Damaged),
         }
-        let json: Option<String> = file.fetch_optional("SELECT json FROM header", [], |row| row.get(0))?;
-        let stored_header: Header =
-            serde_json::from_str(json.as_deref().unwrap_or("{}")).map_err(|_| ReconcileError::Damaged)?;
+        let stored_header = Header::read(&file)?;
         let mut header = stored_header.clone();
         if header.hash_function.replace(rows::hash_function()) != header.hash_function {
             header.captures.iter_mut().flatten().for_each(|saved| saved.columns = None);

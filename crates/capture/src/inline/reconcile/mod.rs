@@ -45,6 +45,7 @@ use outboxd_event::Millis;
 use outboxd_store::outbox::origin;
 use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::{Step, StoreError};
+pub use schedule::has_rebuilt_table;
 
 const STEP: &str = "compare the captured tables with their events";
 
@@ -227,6 +228,9 @@ impl<'a> Session<'a> {
             let action = self.next_action(index, &plan)?;
             if action.is_empty() {
                 stepped.finished.extend(self.finish(&action, settings.now));
+                if self.baseline.header.capture(index).due.is_some() {
+                    stepped.next = Next::Routine;
+                }
             } else if settings.may_write_events {
                 stepped.next = Next::Urgent;
                 return Ok(Some(action));

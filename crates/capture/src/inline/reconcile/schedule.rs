@@ -3,20 +3,46 @@
 //! | A table is compared | [`Cause`] |
 //! |---|---|
 //! | When it is first captured, which only records its rows | `Verification` |
-//! | When its published columns have changed, and when its last comparison is old | `Verification` |
+//! | After any change of the schema, and when its last comparison is old | `Verification` |
 //! | When the database has recorded a gap | `Gap` |
+//! | When it has another root page, because a rebuild can save the triggers and create them again | `Gap` |
 //! | When the database has been restored or reset | `Restore` |
 
-use super::baseline::{Cause, Comparison, Phase, SavedCapture};
-use super::{Result, Session, requests, rows};
+use rusqlite::Connection;
+
+use super::baseline::{self, Cause, Comparison, Phase, SavedCapture};
+use super::{Result, STEP, Session, requests, rows};
 use crate::inline::record::recorded;
 use crate::inline::sidecar;
 use outboxd_event::Millis;
 use outboxd_store::outbox::generation;
 use outboxd_store::schema::{self, meta};
+use outboxd_store::sqlite::error::Step;
+use outboxd_store::sqlite::statements::CachedStatements;
+
+fn root_page(conn: &Connection, table: &str) -> Result<Option<i64>> {
+    const SQL: &str = "SELECT rootpage FROM sqlite_master WHERE type = 'table' AND name = ?1 COLLATE NOCASE";
+    Ok(conn.fetch_optional(SQL, [table], |row| row.get(0)).step(STEP)?)
+}
+
+/// Returns whether a captured table was rebuilt after the baseline's last step. Writes nothing.
+pub fn has_rebuilt_table(conn: &Connection) -> Result<bool> {
+    let Some(header) = baseline::read_header(conn)? else { return Ok(false) };
+    if header.surveyed == Some(schema::cookie(conn)?) {
+        return Ok(false);
+    }
+    for (table, spec) in recorded(conn)? {
+        let saved = header.captures().find(|(_, saved)| saved.aggregate_type == spec.aggregate_type);
+        let pages = saved.and_then(|(_, saved)| saved.root_page).zip(root_page(conn, &table)?);
+        if pages.is_some_and(|(saved, current)| saved != current) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
 
 impl Session<'_> {
-    /// Adds and removes captures, and notices changes of their columns. All of these change the schema version.
+    /// Adds and removes captures, and has them compared, if the schema has changed.
     pub(super) fn survey(&mut self) -> Result<()> {
         let version = schema::cookie(self.conn)?;
         if self.baseline.header.surveyed.replace(version) == Some(version) {
@@ -29,13 +55,12 @@ impl Session<'_> {
                 Some(index) => index,
                 None => self.add_capture(&spec.aggregate_type)?,
             };
-            let columns = self.plan(&spec.aggregate_type)?.map(|plan| rows::labels(&plan));
+            let root_page = root_page(self.conn, table)?;
             let saved = self.baseline.header.capture(index);
             saved.table.clone_from(table);
-            let expected = saved.comparison.as_ref().map_or(saved.columns.as_ref(), |running| Some(&running.columns));
-            if columns.is_some() && columns.as_ref() != expected {
-                saved.require_comparison(Cause::Verification);
-            }
+            let was_rebuilt = saved.root_page.is_some() && saved.root_page != root_page;
+            saved.root_page = root_page;
+            saved.require_comparison(if was_rebuilt { Cause::Gap } else { Cause::Verification });
         }
         records.extend(lost);
         let mut removed = Vec::new();
@@ -87,10 +112,14 @@ impl Session<'_> {
         let Some(due) = saved.due else { return Ok(()) };
         let aggregate_type = saved.aggregate_type.clone();
         let Some(plan) = self.plan(&aggregate_type)? else { return Ok(()) };
-        self.baseline.file.execute("DELETE FROM owed WHERE capture = ?1", [index])?;
         let began_at = self.baseline.header.last_seq;
         let saved = self.baseline.header.capture(index);
         let columns = rows::labels(&plan);
+        // Frequent changes of the schema must not keep a comparison from ending.
+        if due == Cause::Verification && saved.comparison.as_ref().is_some_and(|running| running.columns == columns) {
+            return Ok(());
+        }
+        self.baseline.file.execute("DELETE FROM owed WHERE capture = ?1", [index])?;
         let interrupted = saved.comparison.take();
         if interrupted.as_ref().is_some_and(|earlier| earlier.columns != columns) {
             saved.columns = None;

@@ -57,12 +57,12 @@ impl TestDb {
         texts(&self.conn, &format!("SELECT event_type || ' ' || aggregate_id FROM outbox_events WHERE seq > {before}"))
     }
 
-    fn settle(&self) -> Vec<String> {
+    fn repair(&self) -> Vec<String> {
         self.steps(usize::MAX, None)
     }
 
     fn verify(&self) -> Vec<String> {
-        [self.settle(), self.steps(usize::MAX, Some(2))].concat()
+        [self.repair(), self.steps(usize::MAX, Some(2))].concat()
     }
 
     /// Rebuilds `people`, makes `changes` without triggers, and restores the triggers.
@@ -82,7 +82,7 @@ impl TestDb {
         in_transaction(&self.conn, apply).unwrap();
     }
 
-    fn deliver(&self) {
+    fn publish_all(&self) {
         self.run("UPDATE outbox_events SET status = 'published' WHERE status = 'pending'");
     }
 
@@ -92,7 +92,7 @@ impl TestDb {
     }
 
     /// Copies the backup over the file. A takeover marks the file if the restore has lost a delivered event.
-    fn restore(&mut self, is_marked: bool) {
+    fn copy_backup_over(&mut self, is_marked: bool) {
         drop(std::mem::replace(&mut self.conn, rusqlite::Connection::open_in_memory().unwrap()));
         std::fs::copy(self.path.with_extension("backup"), &self.path).unwrap();
         self.conn = connect(&self.path);
@@ -116,15 +116,29 @@ impl TestDb {
 fn rebuild_sends_exactly_the_rows_that_differ_from_their_last_event() {
     let mut file = people();
     file.run("UPDATE people SET name = 'Cyd' WHERE id = 3; INSERT INTO people VALUES (4, 'Di')");
-    file.deliver();
-    file.settle();
+    file.publish_all();
+    file.repair();
     file.run("DELETE FROM outbox_events");
     file.rebuild("");
-    assert_eq!(file.settle(), NOTHING);
+    assert_eq!(file.repair(), NOTHING);
     file.rebuild("UPDATE people SET name = 'Anna' WHERE id = 1; DELETE FROM people WHERE id = 4; INSERT INTO people VALUES (5, 'Ed')");
-    assert_eq!(file.settle(), ["people.deleted 4", "people.snapshot 1", "people.snapshot 5"]);
+    assert_eq!(file.repair(), ["people.deleted 4", "people.snapshot 1", "people.snapshot 5"]);
     assert_eq!((file.verify(), file.missed()), (vec![], 0));
     assert!(!requests::has_requests(&file.conn).unwrap());
+}
+
+#[test]
+fn rebuild_that_creates_the_triggers_again_is_compared() {
+    let file = people();
+    let triggers = texts(&file.conn, "SELECT sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = 'people'");
+    file.run(&format!(
+        "CREATE TABLE new ({COLUMNS}); INSERT INTO new SELECT * FROM people WHERE id > 1; DROP TABLE people;
+        ALTER TABLE new RENAME TO people; {}",
+        triggers.join(";")
+    ));
+    assert!(reconcile::has_rebuilt_table(&file.conn).unwrap());
+    assert_eq!(file.repair(), ["people.deleted 1"]);
+    assert!(!reconcile::has_rebuilt_table(&file.conn).unwrap());
 }
 
 #[test]
@@ -132,7 +146,7 @@ fn verification_finds_a_change_that_fired_no_trigger() {
     let file = people();
     file.conn.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).unwrap();
     file.run("UPDATE people SET name = 'Anna' WHERE id = 1");
-    assert_eq!(file.settle(), NOTHING);
+    assert_eq!(file.repair(), NOTHING);
     assert_eq!(file.verify(), ["people.snapshot 1"]);
 }
 
@@ -177,12 +191,12 @@ fn changes_of_the_inbox_are_not_sent() {
     file.rebuild("UPDATE people SET name = 'Cyd' WHERE id = 3");
     assert_eq!(file.verify(), ["people.snapshot 3"]);
     file.as_inbox("INSERT INTO people VALUES (5, 'Ed'), (6, 'Flo')");
-    file.settle();
+    file.repair();
     file.rebuild("DELETE FROM people WHERE id = 5");
     assert_eq!(file.verify(), ["people.deleted 5"], "a migration has deleted the inbox's row");
-    file.deliver();
-    file.settle();
-    file.restore(true);
+    file.publish_all();
+    file.repair();
+    file.copy_backup_over(true);
     assert_eq!(file.verify(), ["people.snapshot 3"], "the inbox repeats its own changes");
 }
 
@@ -193,10 +207,10 @@ fn restore_takes_back_lost_events_whether_or_not_they_were_delivered() {
         file.back_up();
         file.run("UPDATE people SET name = 'Anna' WHERE id = 1; DELETE FROM people WHERE id = 2");
         file.run("INSERT INTO people VALUES (4, 'Di'), (5, 'Ed'); DELETE FROM people WHERE id = 5");
-        file.deliver();
+        file.publish_all();
         file.run("UPDATE people SET name = 'Ann' WHERE id = 1; DELETE FROM people WHERE id = 4");
-        file.settle();
-        file.restore(is_marked);
+        file.repair();
+        file.copy_backup_over(is_marked);
         assert_eq!(file.verify(), ["people.deleted 4", "people.snapshot 1", "people.snapshot 2"]);
     }
 }
@@ -230,13 +244,13 @@ fn erased_rows_that_a_restore_brings_back_are_reported_and_not_sent() {
     let mut file = people();
     file.back_up();
     file.run("UPDATE people SET name = 'anonymous' WHERE id = 1; DELETE FROM people WHERE id IN (2, 3)");
-    file.deliver();
+    file.publish_all();
     file.erase(1);
     file.erase(2);
     file.rebuild("UPDATE people SET name = 'nobody' WHERE id = 1");
     assert_eq!(file.verify(), ["people.snapshot 1"], "a migration of an anonymized row is no restore");
     assert_eq!(returned::list(&file.conn).unwrap(), NOTHING);
-    file.restore(true);
+    file.copy_backup_over(true);
     assert_eq!(file.verify(), ["people.snapshot 3"]);
     assert_eq!(returned::list(&file.conn).unwrap(), ["people/1", "people/2"]);
     file.run("UPDATE people SET name = 'somebody else' WHERE id = 2");
@@ -266,7 +280,7 @@ fn baseline_of_another_database_or_of_a_removed_capture_is_dropped() {
     file.run("DELETE FROM outboxd_meta WHERE key GLOB 'baseline *'; UPDATE outboxd_meta SET value = 'other' WHERE key = 'source'");
     assert_eq!(file.verify(), NOTHING);
     file.change(|tx| outboxd_capture::inline::remove(tx, "test", "people", false, false)).unwrap();
-    file.settle();
+    file.repair();
     assert!(!baseline::path(&file.path).exists());
 }
 
@@ -311,7 +325,7 @@ fn receive(file: &TestDb, rows: &mut BTreeMap<i64, String>) {
             rows.insert(id, event["data"]["name"].as_str().unwrap().into());
         }
     }
-    file.deliver();
+    file.publish_all();
 }
 
 #[test]
@@ -340,11 +354,11 @@ fn receiver_ends_with_the_table_wherever_the_work_is_interrupted() {
                 Act::BackUp => file.back_up(),
                 Act::Restore => {
                     catch_up(&file);
-                    file.restore(true);
+                    file.copy_backup_over(true);
                 }
             }
         }
-        file.settle();
+        file.repair();
         receive(&file, &mut rows);
         let received = Vec::from_iter(rows.iter().map(|(id, name)| format!("{id} {name}")));
         prop_assert_eq!(received, texts(&file.conn, "SELECT id || ' ' || name FROM people ORDER BY id"));
