@@ -13,7 +13,8 @@ pub enum Notice {
     DroppedFromLog { triggers: Vec<String> },
     /// The log has a gap, so all tables are compared.
     Gap,
-    /// Another outbox had been reading the log. The changes that the other outbox had not delivered are lost.
+    /// Another outbox had been reading the log. The rows that the log still names are sent, but the events that the
+    /// other outbox had not delivered are lost.
     TakenOver,
     /// The capture was read-only, and has installed triggers in the application's file.
     LeftReadOnly,

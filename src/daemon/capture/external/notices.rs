@@ -78,8 +78,8 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
             }
             Notice::TakenOver => tracing::warn!(
                 %database,
-                "the previous outbox of this file is gone. Rows that were deleted since it last ran get no event. To \
-                 send the existing rows, run `{}`; this is not needed if capture.backfill is set",
+                "the previous outbox of this file is gone, with any events that it had not delivered. Sending the rows \
+                 that the change log still names; to send all rows, run `{}`, unless capture.backfill is set",
                 suggest!(CaptureBackfill, "--missed")
             ),
             Notice::LeftReadOnly => tracing::warn!(

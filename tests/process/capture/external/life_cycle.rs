@@ -186,13 +186,16 @@ fn standby_continues_where_the_leader_died() {
 #[test]
 fn lost_outbox_is_reported_until_a_backfill() {
     let mut shop = Shop::start();
+    shop.await_empty_log();
     shop.node.stop(TIMEOUT).expect("stop");
+    shop.execute("INSERT INTO notes VALUES (2, 'second')");
     for suffix in ["", "-wal", "-shm"] {
         let _ = std::fs::remove_file(shop.node.dir().join(format!("outboxd.db{suffix}")));
     }
     shop.node.start().expect("start daemon");
     await_status(&shop.node, "the report", TIMEOUT, |status| status["capture"]["missed"] == json!(["notes"]));
+    shop.assert_events(1, &["notes.updated 2"]);
     shop.run("capture backfill --missed");
-    shop.assert_events(1, &["notes.snapshot 1"]);
+    shop.assert_events(2, &["notes.snapshot 1", "notes.snapshot 2"]);
     await_status(&shop.node, "its end", TIMEOUT, |status| status["capture"]["missed"] == json!([]));
 }

@@ -10,9 +10,11 @@
 //! | `stale` | Find the documents of a query that logged changes have made stale |
 //! | `documents` | Compare the stale documents, or all documents, with their stored hashes |
 //! | `range_source` | Read a range of rows or documents, and look up an id, for a read-only capture |
+//! | `inherited` | Read the keys in the log of an earlier outbox |
 
 pub(crate) mod compare;
 pub(crate) mod documents;
+pub(crate) mod inherited;
 pub(crate) mod range_source;
 mod rows;
 pub(crate) mod stale;

@@ -162,6 +162,12 @@ impl TableObjects {
         self.renamed_columns().into_iter().filter(|names| !is_logged(names)).map(|(_, latest)| latest).collect()
     }
 
+    /// See [`triggers::logged_key`].
+    pub(crate) fn logged_key(&self) -> Option<(i64, Vec<String>)> {
+        let (_, sql) = self.ours().find(|(name, _)| triggers::is_of_kind(name, "delete"))?;
+        triggers::logged_key(sql)
+    }
+
     /// Returns the name that the table had when it got its triggers.
     pub(crate) fn original_name(&self) -> Option<&str> {
         let prefix = triggers::name("insert", "");

@@ -34,6 +34,11 @@ pub(crate) fn split(op: i64) -> (i64, Option<Entry>) {
     (op >> ENTRY_BITS, kinds.into_iter().find(|kind| *kind as i64 == op & ((1 << ENTRY_BITS) - 1)))
 }
 
+/// Returns the `op` of an entry of the layout with this id.
+pub(crate) fn join(id: i64, entry: Entry) -> i64 {
+    id << ENTRY_BITS | entry as i64
+}
+
 /// The stored part of a [`Layout`]: one version of a table's capture.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Definition {
@@ -192,7 +197,7 @@ impl Layout {
     }
 
     pub(crate) fn op(&self, entry: Entry) -> i64 {
-        self.id << ENTRY_BITS | entry as i64
+        join(self.id, entry)
     }
 
     pub(crate) fn table(&self) -> &str {

@@ -25,7 +25,7 @@
 use std::collections::BTreeSet;
 
 use super::TABLE;
-use super::layout::{Entry, Layout, logged_columns};
+use super::layout::{self, Entry, Layout, logged_columns};
 use crate::common::conflicts::UniqueConstraint;
 use crate::common::plan::{Image, TriggerPlan, column};
 use crate::common::row_json::DROPPED;
@@ -91,6 +91,16 @@ pub(crate) fn renamed_columns(name: &str, sql: &str) -> Vec<(String, String)> {
 pub(super) fn logs_value(sql: &str, column: &str) -> bool {
     let placeholder = format!("{DROPPED} {}", quote(column));
     sql.match_indices(&placeholder).any(|(at, _)| !sql[at + placeholder.len()..].starts_with('"'))
+}
+
+/// Returns the id of the layout that an installed DELETE trigger logs, and the latest names of the key's columns.
+pub(super) fn logged_key(sql: &str) -> Option<(i64, Vec<String>)> {
+    let tokens = tokens(sql);
+    let select = tokens.iter().position(|token| token.text == "SELECT")?;
+    let op = tokens.get(select + 1)?.text.parse().ok()?;
+    let references = tokens[select..].windows(3).filter(|words| words[0].text == "OLD" && words[1].text == ".");
+    let key = references.map(|words| unquoted(words[2].text).to_string()).collect();
+    Some((layout::split(op).0, key))
 }
 
 /// Returns the name and the statement of each trigger. `has_triggers` is true if the application has its own triggers

@@ -6,7 +6,7 @@
 //! | `newcomers` | Recognize a captured table under a new name, or hold a new table back |
 //! | `shared_rows` | Find out whether a new table has the rows of a captured table |
 //! | `renames` | Keep a hidden column hidden if no trigger has tracked its name |
-//! | `takeover` | Keep a column hidden that the triggers of an earlier outbox have left out |
+//! | `takeover` | Keep the hidden columns of an earlier outbox hidden, and find the changes in its log |
 //! | `captures` | Decide the new record, the triggers and the comparison of one table |
 //! | `missing` | Report the declared tables that do not exist, and retire the records that no table has claimed |
 //! | `queries` | Plan the declared queries, and the triggers of the tables that only queries read |
@@ -26,6 +26,7 @@ use std::collections::BTreeMap;
 
 use rusqlite::Connection;
 
+use super::changes::inherited::KeySource;
 use super::log::Position;
 use super::log::emit_table::{self, EmitTable};
 use super::log::install::{Installation, Schema};
@@ -73,6 +74,8 @@ pub(crate) struct Plan {
     pub(crate) state: PlannedState,
     pub(crate) installation: Installation,
     pub(crate) notices: Vec<Notice>,
+    /// The log rows of an earlier outbox whose keys must be saved before the log starts anew.
+    pub(crate) inherited: Vec<KeySource>,
     /// The tables that are left to a later plan, because they may be in the middle of a migration.
     deferred: Vec<String>,
 }
@@ -259,7 +262,8 @@ impl Planner<'_> {
         Ok(tables)
     }
 
-    fn finish(self, own: &Connection) -> Result<Plan> {
+    fn finish(mut self, own: &Connection) -> Result<Plan> {
+        let inherited = self.inherit_log()?;
         let resumed = self.captured_after_backup(own)?;
         let earlier_columns = self.remaining_earlier_columns()?;
         let Self { state, given, captures, deferred, for_queries, mut installation, mut notices, .. } = self;
@@ -320,6 +324,6 @@ impl Planner<'_> {
             position: given.position,
             schema: None,
         };
-        Ok(Plan { state: planned, installation, notices, deferred })
+        Ok(Plan { state: planned, installation, notices, inherited, deferred })
     }
 }

@@ -1,19 +1,80 @@
-//! Finds the columns that an earlier outbox did not publish. Its records are lost, but its triggers remain.
+//! Finds the columns that an earlier outbox did not publish, and the changes that it has left in the log. Its records
+//! are lost, but its triggers remain.
 //!
 //! A plan drops the triggers of a table that it does not capture. The survey keeps what they showed, until the table
 //! gets a record.
 
 use std::collections::BTreeMap;
 
-use super::Planner;
+use super::{Capture, Planner};
 use crate::common::declared::EarlierColumns;
 use crate::common::spec::{CaptureOptions, contains};
 use crate::common::table;
+use crate::external::changes::inherited::{self, KeySource};
 use crate::external::log::layout::Layout;
 use crate::external::log::triggers::sample_triggers;
+use crate::external::store::Record;
+use crate::external::store::comparison::{Comparison, Purpose};
 use outboxd_store::sqlite::error::Result;
 
+/// A table whose logged changes name the rows of a capture.
+struct KeyTable<'a> {
+    name: &'a str,
+    /// The layout that this plan gives the table.
+    layout: i64,
+    /// The columns that make up the capture's key.
+    key: &'a [String],
+}
+
+impl<'a> KeyTable<'a> {
+    /// For a query, this is the table that supplies the documents' key. Only the read sets, which are lost, could say
+    /// which documents a change of another table has affected.
+    fn of(record: &'a Record) -> Option<Self> {
+        let Some(query) = &record.query else {
+            return Some(Self { name: &record.table, layout: record.layout, key: &record.spec.key });
+        };
+        let input = query.inputs.iter().find(|input| input.document_key == input.key)?;
+        Some(Self { name: &input.table, layout: input.layout, key: &input.key })
+    }
+}
+
+fn is_same_key(one: &[String], other: &[String]) -> bool {
+    one.len() == other.len() && one.iter().zip(other).all(|(one, other)| one.eq_ignore_ascii_case(other))
+}
+
 impl Planner<'_> {
+    /// Returns where a takeover finds the keys of the rows that have changed. Plans a backfill for a table whose changes
+    /// were logged under another key.
+    ///
+    /// A capture that has begun is left out, because its hashes show what has changed.
+    pub(super) fn inherit_log(&mut self) -> Result<Vec<KeySource>> {
+        let mut sources = Vec::new();
+        if !self.given.is_takeover {
+            return Ok(sources);
+        }
+        for Capture { record, layout, comparison, .. } in &mut self.captures {
+            if record.has_begun || layout.is_none() {
+                continue;
+            }
+            let Some(table) = KeyTable::of(record) else { continue };
+            let aggregate_type = &record.spec.aggregate_type;
+            let source =
+                |layout| KeySource { layout, key_len: table.key.len(), aggregate_type: aggregate_type.clone() };
+            // A table that was rebuilt has lost its triggers, but gets the same layout again.
+            sources.push(source(table.layout));
+            let Some((logged, key)) = self.schema.of(table.name).logged_key() else { continue };
+            if logged == table.layout {
+                continue;
+            }
+            if is_same_key(&key, table.key) {
+                sources.push(source(logged));
+            } else if record.query.is_none() && inherited::has_changes(self.conn, logged)? {
+                *comparison = Some(Comparison::begin(Purpose::Baseline { backfill: true }, None));
+            }
+        }
+        Ok(sources)
+    }
+
     /// Returns the columns to withhold from a table when it is first captured or read by a query.
     pub(super) fn left_out_by_triggers(&self, name: &str, options: &CaptureOptions) -> Result<Vec<String>> {
         let Some(EarlierColumns { all, mut left_out }) = self.earlier_columns(name)? else { return Ok(Vec::new()) };

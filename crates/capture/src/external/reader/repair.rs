@@ -8,6 +8,7 @@ use super::file::ApplicationFile;
 use super::observe::{History, View};
 use super::{late_start, owner, random};
 use crate::common::cursor;
+use crate::external::changes::inherited::{InheritedKey, InheritedKeys};
 use crate::external::log::install::{self, Schema};
 use crate::external::log::{self, Continuity, Marker, Position};
 use crate::external::notice::Notice;
@@ -19,6 +20,9 @@ use outboxd_store::sqlite::connection::FileIdentity;
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::guest::Snapshot;
 use outboxd_store::sqlite::guest::writer::GuestWriter;
+
+/// The most log rows of an earlier outbox whose keys one transaction saves.
+const INHERITED_ROWS: usize = 5_000;
 
 /// A plan, with the file and the schema for which it was made.
 pub(super) struct Repair {
@@ -98,7 +102,8 @@ impl Repair {
         if let Some(writer) = writer {
             // L4: The comparisons that make up for the gap are on disk before the triggers are replaced.
             outbox.commit(Work::SavePlan(Box::new(self.plan.state.clone())))?;
-            refused = self.install(file, writer)?;
+            let saved = self.inherit_log(file, outbox)?;
+            refused = self.install(file, outbox, writer, saved)?;
         }
         // The planned state that is committed next describes this schema, so the schema must survive a power failure.
         file.reader.sync()?;
@@ -126,15 +131,36 @@ impl Repair {
         Ok(())
     }
 
+    /// Saves the keys in the log of an earlier outbox, and returns the `seq` of the last row that was read.
+    fn inherit_log(&self, file: &mut ApplicationFile, outbox: &mut Outbox<'_>) -> Result<i64> {
+        let sources = &self.plan.inherited;
+        let mut page = InheritedKeys { is_complete: sources.is_empty(), ..InheritedKeys::default() };
+        while !page.is_complete {
+            let after = page.last;
+            page = file.reader.read(|snapshot| InheritedKeys::read(snapshot, sources, after, INHERITED_ROWS))?;
+            save_keys(outbox, std::mem::take(&mut page.keys))?;
+        }
+        Ok(page.last)
+    }
+
     /// Changes the triggers, and reads the resulting schema. Returns each table whose triggers could not be created,
     /// with the reason.
-    fn install(&mut self, file: &ApplicationFile, mut writer: GuestWriter) -> Result<Vec<(String, String)>> {
+    ///
+    /// The triggers of an earlier outbox go on logging until they are replaced. Each transaction therefore also reads
+    /// the keys after the `seq` that has been `saved`.
+    fn install(
+        &mut self,
+        file: &ApplicationFile,
+        outbox: &mut Outbox<'_>,
+        mut writer: GuestWriter,
+        mut saved: i64,
+    ) -> Result<Vec<(String, String)>> {
         let installation = &self.plan.installation;
         let mut version = installation.schema;
         let mut all_refused = Vec::new();
         for part in 0..installation.parts() {
             let is_last = part + 1 == installation.parts();
-            let (refused, new_version, final_schema) = writer.write(|tx| {
+            let (refused, latest, new_version, final_schema) = writer.write(|tx| {
                 cursor::substitute_collations(tx).step("configure the connection")?;
                 if FileIdentity::from_path(file.path()) != Some(self.file) {
                     return Err(StoreError::Replaced { path: file.path().into() });
@@ -144,10 +170,14 @@ impl Repair {
                 if is_restored || schema::cookie(tx)? != version {
                     return Err(install::schema_has_changed());
                 }
+                let latest = InheritedKeys::read(tx, &self.plan.inherited, saved, usize::MAX)?;
                 let refused = installation.run(tx, part)?;
                 let final_schema = if is_last { Some(Schema::read(tx)?) } else { None };
-                Ok((refused, schema::cookie(tx)?, final_schema))
+                Ok((refused, latest, schema::cookie(tx)?, final_schema))
             })?;
+            save_keys(outbox, latest.keys)?;
+            // The first part starts the log anew.
+            saved = if part == 0 { 0 } else { latest.last };
             all_refused.extend(refused);
             version = new_version;
             if let Some(schema) = final_schema {
@@ -156,4 +186,8 @@ impl Repair {
         }
         Ok(all_refused)
     }
+}
+
+fn save_keys(outbox: &mut Outbox<'_>, keys: Vec<InheritedKey>) -> Result<()> {
+    if keys.is_empty() { Ok(()) } else { outbox.commit(Work::Inherit(keys)) }
 }

@@ -8,9 +8,12 @@
 //! reported until they have been backfilled. Custom events are unsettled too, because their versions may repeat. They
 //! cannot be sent again, so their backfill only ends the report.
 
+use std::collections::HashMap;
+
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Transaction};
 
+use crate::external::changes::inherited::InheritedKey;
 use crate::external::emit;
 use crate::external::log::row;
 use crate::external::store::comparison::{Purpose, Repair};
@@ -130,6 +133,23 @@ pub fn doubt_published(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result
     }
     store::begin_comparison(tx, capture, Purpose::Repair(Repair::default()))?;
     store::fence(tx)
+}
+
+/// Makes the first comparison of a new outbox send the state or the deletion of each row that the log has named.
+pub(crate) fn doubt_inherited(tx: &Transaction<'_>, keys: &[InheritedKey]) -> Result<()> {
+    let mut captures = HashMap::new();
+    for InheritedKey { aggregate_type, id, key } in keys {
+        if !captures.contains_key(aggregate_type)
+            && let Some((capture, _)) = store::find(tx, aggregate_type)?
+        {
+            captures.insert(aggregate_type, (capture, store::record(tx, capture)?.layout));
+        }
+        let Some(&(capture, layout)) = captures.get(aggregate_type) else { continue };
+        if !invalidate_hash(tx, capture, id)? {
+            add_invalid_hash(tx, capture, id, layout, key)?;
+        }
+    }
+    Ok(())
 }
 
 /// Replaces the hash of a row with [`DOUBTED`]. Returns false if the row has no hash.

@@ -8,9 +8,11 @@ use crate::common::declared::Survey;
 use crate::external::application;
 use crate::external::changes::Changes;
 use crate::external::changes::compare::{Chunk, ChunkEnd};
+use crate::external::changes::inherited::InheritedKey;
 use crate::external::emit::removal::{Deletion, FinishedRows};
 use crate::external::notice::Notice;
 use crate::external::plan::PlannedState;
+use crate::external::restore::restored;
 use crate::external::store::comparison::{Comparison, Findings, Purpose, Repair};
 use crate::external::store::verified::Verified;
 use crate::external::store::{self, CapturedFile, Cursor, HiddenColumns};
@@ -51,6 +53,8 @@ pub(crate) enum Work {
     Versions(String, VersionCounters),
     /// Stores the state that a plan has decided on.
     SavePlan(Box<PlannedState>),
+    /// Makes the first comparison send these rows, which the log of an earlier outbox has named.
+    Inherit(Vec<InheritedKey>),
     /// Begins the verification of these captures. The stamp describes the application's file. It is present only if any
     /// later write is certain to change the stamp.
     Verify(Vec<i64>, Option<FileStamp>),
@@ -80,6 +84,7 @@ impl Job {
                 | Work::SaveFile(_)
                 | Work::ExpectFile
                 | Work::SavePlan(_)
+                | Work::Inherit(_)
                 | Work::RememberLockDirectory
                 | Work::Sync
         )
@@ -127,6 +132,7 @@ impl Job {
                 cursor.schema = planned.schema;
                 cursor.rescan_emit_table();
             }
+            Work::Inherit(keys) => restored::doubt_inherited(tx, keys)?,
             Work::Verify(captures, stamp) => {
                 for capture in captures {
                     store::begin_comparison(tx, *capture, Purpose::Verification)?;

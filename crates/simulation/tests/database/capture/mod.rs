@@ -31,6 +31,7 @@ mod secret_names;
 mod secret_rows;
 mod secrets;
 mod statements;
+mod takeover;
 mod verification;
 
 use std::collections::BTreeMap;

@@ -120,6 +120,8 @@ fn undelivered_events_of_a_file_that_was_created_after_a_loss_are_carried_over()
     file.run("INSERT INTO orders VALUES (1, 'old')");
     file.deliver_to_webhook();
     file.back_up_outbox();
+    // The log is pruned, so that the new file sends nothing from it.
+    file.daemon().verify();
     file.restore_outbox(None);
     file.daemon().settle();
     file.add_webhook(false);
