@@ -10,12 +10,16 @@ const REMOVED_PREFIXES: [&str; 3] = ["OUTBOXD_", "OTEL_", "WATCHDOG_"];
 const REMOVED_NAMES: [&str; 7] =
     ["NOTIFY_SOCKET", "JOURNAL_STREAM", "MAINPID", "SUDO_USER", "CLICOLOR_FORCE", "COLUMNS", "NO_COLOR"];
 
+/// The variable and the value that keep outboxd from remembering outboxes in the user's state directory.
+pub const NO_STATE_DIRECTORY: (&str, &str) = ("XDG_STATE_HOME", "/dev/null");
+
 /// Set in the child process of [`in_own_process`].
 const CHILD_MARKER: &str = "LAB_TEST_HAS_OWN_PROCESS";
 
 /// Builds a command for outboxd, or for a program that starts outboxd.
 ///
-/// The command inherits no settings and no standard input, and reaches loopback addresses without a proxy.
+/// The command inherits no settings and no standard input, has no state directory, and reaches loopback addresses
+/// without a proxy.
 pub fn isolated_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.stdin(Stdio::null());
@@ -24,6 +28,7 @@ pub fn isolated_command(program: impl AsRef<OsStr>) -> Command {
             command.env_remove(name);
         }
     }
+    command.env(NO_STATE_DIRECTORY.0, NO_STATE_DIRECTORY.1);
     // The proxy itself stays, because pip may need it to download nats-server.
     let exempt_hosts = proxy_exemptions();
     command.env("NO_PROXY", &exempt_hosts);

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::http::HttpClient;
-use crate::isolation::isolated_command;
+use crate::isolation::{NO_STATE_DIRECTORY, isolated_command};
 use crate::process::{self, Process, last_line};
 use crate::{LabError, cannot, ensure, wait};
 
@@ -256,6 +256,7 @@ impl Node {
     pub fn spawn_under(&mut self, mut wrapper: Command) -> Result<(), LabError> {
         let daemon = self.command(&["run"]);
         wrapper.current_dir(&self.dir).arg(daemon.get_program()).args(daemon.get_args());
+        wrapper.env(NO_STATE_DIRECTORY.0, NO_STATE_DIRECTORY.1);
         self.spawn_command(wrapper)
     }
 

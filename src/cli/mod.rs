@@ -24,6 +24,7 @@ mod events;
 mod examples;
 mod explain;
 mod findings;
+mod first_pass;
 mod help;
 mod inbox;
 #[cfg(feature = "lab")]

@@ -1,19 +1,69 @@
 //! `outboxd reload`.
 
+use std::time::{Duration, Instant};
+
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cli::context::Context;
-use crate::cli::render::escape_control;
+use crate::cli::first_pass::FirstPassWait;
+use crate::cli::render::{self, escape_control};
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::control::protocol::Request;
+use crate::control::status::Status;
 use crate::control::{ReloadOutcome, ReloadResult};
 use outboxd_store::suggest;
+
+/// How long the command may wait for a first pass if systemd runs it. systemd fails a reload after 90 s.
+const SERVICE_TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// Runs `reload`. The daemon replies once the reload has finished, so `--wait` has no effect.
 pub(super) fn reload(context: Result<Context, CliError>) -> Result<ReloadResult, CliError> {
     let context = context.inspect_err(|_| signal_main_process())?;
-    context.ask(&Request::Reload)?.ok_or_else(|| no_daemon(&context))
+    let deadline = main_pid().map(|_| Instant::now() + SERVICE_TIME_LIMIT);
+    let reloaded: ReloadResult = context.ask(&Request::Reload)?.ok_or_else(|| no_daemon(&context))?;
+    if reloaded.result != ReloadOutcome::Rejected {
+        await_first_pass(&context, deadline)?;
+    }
+    Ok(reloaded)
+}
+
+/// Waits until every change to the tables and queries of an external capture gets an event.
+fn await_first_pass(context: &Context, deadline: Option<Instant>) -> Result<(), CliError> {
+    const NOT_BEGUN: &str =
+        "the configuration was reloaded, but the capture of its new tables and queries has not begun";
+    let when_begun = || format!("`{}` shows when the capture has begun", suggest!(Status));
+    let ask = || match context.ask::<Status>(&Request::Status) {
+        Ok(Some(status)) => Ok(status),
+        Ok(None) => Err(CliError::unavailable(format!("{NOT_BEGUN}: the daemon has stopped")).fix("start it again")),
+        Err(error) => {
+            let message = format!("the configuration was reloaded, but the status is unknown: {}", error.message);
+            Err(CliError::unavailable(message).fix(when_begun()))
+        }
+    };
+    let is_configured = context.config().capture.database.is_some();
+    let mut status = match ask() {
+        Err(_) if !is_configured => return Ok(()),
+        status => status?,
+    };
+    // The daemon may have its capture from flags, which this command does not see.
+    if status.capture.external.is_none() && status.capture.log.is_none() {
+        return Ok(());
+    }
+    let mut wait = FirstPassWait::begin();
+    while let Some(pause) = wait.next_pause(&status) {
+        if let Some(log) = status.capture.log.as_ref().filter(|log| !log.problem.is_empty()) {
+            let fix = format!("correct that; {}", when_begun());
+            return Err(CliError::unavailable(format!("{NOT_BEGUN}: {}", log.problem)).fix(fix));
+        }
+        if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+            render::stderr(&format!("outboxd: {NOT_BEGUN}; {}", when_begun()));
+            break;
+        }
+        std::thread::sleep(pause);
+        status = ask()?;
+    }
+    Ok(())
 }
 
 /// Explains why no daemon listens on the socket. The edited file may lead to another socket than the daemon has.

@@ -10,6 +10,7 @@
 //! 4. Start the actors.
 //! 5. Start HTTP, and answer requests on the control socket.
 //! 6. Send `READY=1` to the service manager.
+//! 7. Log that the daemon has started, once an external capture has finished its first pass.
 //!
 //! With a file per tenant, [`tenants`] opens the files and starts their actors as they have work.
 //!
@@ -64,6 +65,7 @@ use crate::telemetry::shared_status::DatabasePhase;
 use crate::telemetry::{log_repeats, trace};
 use broker::BrokerLink;
 pub(crate) use capture::external::check_flags as check_capture_flags;
+pub(crate) use capture::known_outboxes::KnownOutboxes;
 use database::Database;
 use outboxd_admin::maintenance::lock::{self, SharedLock};
 use outboxd_event::Millis;

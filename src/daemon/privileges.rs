@@ -79,6 +79,10 @@ impl DaemonUser {
         Ok(Self { switched_to: Some((uid, gid)), copies, sockets })
     }
 
+    pub(super) fn has_switched(&self) -> bool {
+        self.switched_to.is_some()
+    }
+
     /// Returns the startup configuration, with files that are no longer readable replaced by their in-memory copies.
     pub(super) fn with_readable_files(&self, config: &Config) -> Config {
         let mut config = config.clone();

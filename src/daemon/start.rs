@@ -16,6 +16,8 @@ use crate::control::starting::StartupSocket;
 use crate::control::tenants::TenantServices;
 use crate::control::{self, ControlMsg, DatabaseServices, Services};
 use crate::daemon::broker::BrokerLink;
+use crate::daemon::capture::first_pass;
+use crate::daemon::capture::known_outboxes::KnownOutboxes;
 use crate::daemon::database::{Database, Destinations};
 use crate::daemon::settings::http_settings;
 use crate::daemon::webhooks::{WebhookClients, object_to_abandoning_stream};
@@ -145,13 +147,7 @@ impl Startup {
 
         notifier.ready(&services.shared_status().snapshot().summary());
         tokio::spawn(notifier.clone().run_watchdog(services.shared_status()));
-        tracing::info!(
-            version = env!("CARGO_PKG_VERSION"),
-            source = Some(services.database.ingest.source()).filter(|source| !source.is_empty()),
-            database = %path.display(),
-            config = loaded.display_path(),
-            "outboxd started"
-        );
+        announce_start(&services, &loaded, path, stop_listeners.clone());
         Daemon {
             loaded,
             options,
@@ -190,8 +186,11 @@ impl Daemon {
             .map_err(|why| fail(Exit::Config, "cannot start", &why))?;
         capture::external::refuse_unwritable_application(config)?;
         let socket = StartupSocket::hold(bind_control_socket(config, &config.database.path, &user.sockets));
-        let (store, maintenance_lock) =
-            notifier.with_extended_timeout("opening the database", open(config, signals, notifier)).await?;
+        // `dev` and a program that embeds the daemon leave the user's state directory alone.
+        let application = config.capture.database.as_deref().filter(|_| signals.is_from_process());
+        let known = application.and_then(|path| KnownOutboxes::of_process(path, user.has_switched()));
+        let opening = open(config, known.as_ref(), signals, notifier);
+        let (store, maintenance_lock) = notifier.with_extended_timeout("opening the database", opening).await?;
         if loaded.is_nats_implicitly_disabled
             && let Some(why) = object_to_abandoning_stream(&store).await.map_err(store_failure)?
         {
@@ -199,6 +198,9 @@ impl Daemon {
         }
         capture::external::refuse_shared_outbox(config, &store).await?;
         capture::external::keep_apart_from_original(config, &store).await?;
+        if let Some(known) = known {
+            known.remember(store.path());
+        }
         let status = shared_status.database.clone();
         let pause = Arc::new(move || status.snapshot().phase.is_paused());
         let broker = BrokerLink::start(config, &shared_status.process, clock, pause)?;
@@ -232,6 +234,24 @@ impl Daemon {
         daemon.maintenance_lock = maintenance_lock;
         Ok(daemon)
     }
+}
+
+/// Logs that the daemon has started. Users take this to mean that changes get events, so an external capture must have
+/// begun.
+fn announce_start(services: &Services, loaded: &LoadedConfig, path: &Path, stop: CancellationToken) {
+    let source = Some(services.database.ingest.source()).filter(|source| !source.is_empty());
+    let database = path.display().to_string();
+    let config = loaded.display_path();
+    let announce =
+        move || tracing::info!(version = env!("CARGO_PKG_VERSION"), source, %database, config, "outboxd started");
+    if loaded.config.capture.database.is_none() || !first_pass::is_pending(services) {
+        return announce();
+    }
+    let services = services.clone();
+    tokio::spawn(stop.run_until_cancelled_owned(async move {
+        first_pass::wait(&services).await;
+        announce();
+    }));
 }
 
 /// Returns `None` on failure. The server then tries again, and reports the reason.
@@ -295,6 +315,7 @@ pub(super) fn store_failure(error: StoreError) -> StartError {
 /// An embedded daemon fails immediately instead, because the host program itself may hold the lock.
 async fn open(
     config: &Config,
+    known: Option<&KnownOutboxes>,
     signals: &mut Signals,
     notifier: &Notifier,
 ) -> Result<(Store, Option<SharedLock>), StartError> {
@@ -312,6 +333,9 @@ async fn open(
                 && matches!(error, StoreError::NoFile { .. } | StoreError::NoTables { .. })
                 && std::mem::take(&mut may_create)
             {
+                if let Some(why) = known.and_then(|known| known.objection(path)) {
+                    return Err(fail(Exit::Config, "cannot start", &why));
+                }
                 outboxd_core::maintenance::init_external_outbox(path, &config.source, application)
                     .map_err(store_failure)?;
                 tracing::info!(database = %path.display(), "created outboxd's own database");

@@ -11,6 +11,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use outboxd_lab::isolation::NO_STATE_DIRECTORY;
 use outboxd_lab::process::Process;
 use outboxd_lab::server_binary;
 
@@ -41,6 +42,7 @@ fn run_script(name: &str, scenario: &str, arguments: &[PathBuf]) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/applications").join(name);
     let world = World::new();
     let mut command = Command::new(python);
+    command.env(NO_STATE_DIRECTORY.0, NO_STATE_DIRECTORY.1);
     run(command.args(["-B", "-u"]).arg(script).arg(executable()).arg(world.nats.url()).arg(scenario).args(arguments));
 }
 

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use outboxd_lab::application;
+use outboxd_lab::isolation::NO_STATE_DIRECTORY;
 use outboxd_lab::process::Process;
 use outboxd_lab::receiver::Receiver;
 use outboxd_lab::server::{NatsServer, unused_port};
@@ -59,6 +60,7 @@ impl Shell {
         command.args(["-euo", "pipefail", "-c", line]).current_dir(self.home()).stdin(Stdio::null());
         command
             .env("PATH", &self.path)
+            .env(NO_STATE_DIRECTORY.0, NO_STATE_DIRECTORY.1)
             .env("OUTBOXD_NATS_URLS", self.nats.url())
             .env("OUTBOXD_HTTP_LISTEN", "127.0.0.1:0");
         command.envs(self.env_vars.iter().map(|(name, value)| (name, value)));

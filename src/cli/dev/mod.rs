@@ -10,12 +10,15 @@ mod token;
 mod undo;
 
 use std::net::TcpListener;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use clap::ValueHint;
+use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
 use crate::cli::context::{self, Context};
+use crate::cli::first_pass::FirstPassWait;
 use crate::cli::lab::PrivateServer;
 use crate::cli::{CliError, Exit, access, maintenance, render, run, verify};
 use crate::config::{self, LoadOptions, LoadedConfig, PrivateBroker, UNIX_PREFIX};
@@ -122,10 +125,16 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
     let feed = direct::read(database, Feed::start)?;
     let daemon = embedded::start(loaded, RunOptions { grace: GRACE, load, handlers: Handlers::default() })
         .map_err(|why| CliError::config(format!("{why}\n{}", undo.trim_end())))?;
-    let banner = banner(&context, &daemon, port.zip(token)) + &undo + "\nwaiting for events; press Ctrl-C to stop\n";
+    let is_interrupted = is_external && await_first_pass(&runtime, &mut signals, &daemon).is_break();
+    let prompt = if is_interrupted { "" } else { "\nwaiting for events; press Ctrl-C to stop\n" };
+    let banner = banner(&context, &daemon, port.zip(token)) + &undo + prompt;
     let screen = Screen::start(database, feed, banner, format!("stopped\n{undo}"));
 
-    let supervised = runtime.block_on(supervise(&mut signals, &daemon, server.as_mut(), &screen));
+    let supervised = if is_interrupted {
+        Ok(())
+    } else {
+        runtime.block_on(supervise(&mut signals, &daemon, server.as_mut(), &screen))
+    };
     let Some(exit) = runtime.block_on(drain(daemon, &mut signals)) else { return Ok(Exit::Failure) };
     let stopped = server.map_or(Ok(()), PrivateServer::stop);
     let printed = screen.finish();
@@ -187,6 +196,19 @@ fn dashboard_link(context: &Context) -> Result<String, CliError> {
             result => return result.map(|link| link.url),
         }
     }
+}
+
+/// Waits until every change gets an event, or until a signal arrives.
+fn await_first_pass(runtime: &Runtime, signals: &mut Signals, daemon: &EmbeddedDaemon) -> ControlFlow<()> {
+    let mut wait = FirstPassWait::begin();
+    while let Ok(Some(status)) = daemon.status()
+        && let Some(pause) = wait.next_pause(&status)
+    {
+        if runtime.block_on(async { tokio::time::timeout(pause, signals.next()).await }).is_ok() {
+            return ControlFlow::Break(());
+        }
+    }
+    ControlFlow::Continue(())
 }
 
 /// Keeps the server running until there is a reason to stop. Any signal is one: SIGHUP means the terminal is gone.

@@ -13,8 +13,8 @@ use super::refusal::{self, Refusal};
 use super::report::{Installation, Serving, StartResult};
 use super::sandbox::Sandbox;
 use super::shared_files::{self, EXECUTABLE, PACKAGED_EXECUTABLE};
-use super::systemd;
 use super::unit::Unit;
+use super::{earlier_outbox, systemd};
 use crate::cli::CliError;
 use crate::cli::context::Context;
 use crate::config::{self, LoadOptions};
@@ -47,6 +47,7 @@ pub(super) fn install(load: &LoadOptions, unit: Unit, starts: bool, dry_run: boo
     let context = Context::load_any(&config.options)?;
     preflight::ensure_no_other_daemon(&context, &unit, systemd::main_pid(&unit))?;
     let check = Preflight { unit: &unit, config: &config, account: &account }.run()?;
+    earlier_outbox::ensure_none(&config.loaded.config)?;
 
     let plan = InstallPlan {
         shared: shared_files::provide()?,

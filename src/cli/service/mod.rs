@@ -14,6 +14,7 @@
 
 mod account;
 mod configuration;
+mod earlier_outbox;
 mod files;
 mod install;
 mod preflight;

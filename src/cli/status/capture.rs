@@ -45,6 +45,8 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
         if external.has_not_begun {
             lines.push(("waiting", ExternalCaptures::NOT_BEGUN.into()));
             lines.push(("", ExternalCaptures::not_begun_remedy()));
+        } else if log.is_some_and(|log| log.awaits_first_pass) {
+            lines.push(("waiting", CaptureLog::FIRST_PASS.into()));
         } else if log.is_some_and(|log| log.is_locked_out) {
             lines.push(("note", CaptureLog::LOCKED_OUT.into()));
         }

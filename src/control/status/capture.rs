@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::Status;
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_admin::reports::statistics::{CaptureStats, WithheldTable};
 use outboxd_capture::declared::SkippedTable;
@@ -63,6 +64,23 @@ pub(crate) struct WithheldSettings {
     pub include: Vec<String>,
     /// The value of `exclude` that excludes them for good.
     pub exclude: Vec<String>,
+}
+
+impl Status {
+    /// Returns whether the daemon's external capture has yet to begin. Call this only if the configuration has one.
+    pub(crate) fn awaits_first_pass(&self) -> bool {
+        CaptureLog::is_beginning(self.capture.log.as_ref(), self.relay.role)
+    }
+
+    /// Says how far the first pass has come, or that a lock keeps it from running.
+    pub(crate) fn first_pass_progress(&self) -> Option<String> {
+        if self.capture.log.as_ref()?.is_locked_out {
+            return Some("waiting for the application to unlock its file".into());
+        }
+        let comparing = &self.capture.external.as_ref()?.comparing;
+        let first = comparing.iter().find(|comparison| comparison.total.is_none())?;
+        Some(format!("{}: {} rows read", first.table, first.rows))
+    }
 }
 
 impl CaptureStatus {

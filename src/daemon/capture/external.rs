@@ -23,7 +23,7 @@ use crate::exit::Exit;
 use crate::limits;
 use crate::platform::{FileNotifier, OpenWatcher, thread_cpu_time};
 use crate::telemetry::heartbeat::Heartbeat;
-use crate::telemetry::shared_status::{CaptureLog, RelayRole};
+use crate::telemetry::shared_status::{CaptureLog, RelayRole, SharedDatabaseStatus};
 use outboxd_admin::maintenance::lock::SharedLock;
 use outboxd_capture::Captures;
 use outboxd_capture::external::admin::read_only::Unattended;
@@ -37,8 +37,8 @@ use outboxd_store::sqlite::lock_file;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
 
-/// How long the daemon's start waits for the election, and then for the triggers or a read-only baseline, so that the
-/// first changes after the start have events.
+/// How long the daemon's start waits for the election, and then for the triggers or a first pass. If they take longer,
+/// the daemon serves requests meanwhile, and only the message that it has started waits.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A stop that takes longer than this is logged.
@@ -200,11 +200,18 @@ impl LogCapture {
         Ok(Some(Self { settings, is_started, stop: Some(stop.drop_guard()) }))
     }
 
-    pub(super) fn reconfigure(&self, config: &Config) {
+    /// Passes new settings to the thread. If the declarations have changed, the status shows a first pass until the thread
+    /// has found out whether they need one.
+    pub(super) fn reconfigure(&self, config: &Config, status: &SharedDatabaseStatus) {
         let outbox = self.settings.borrow().outbox.clone();
-        if let Some(settings) = settings(config, &outbox) {
+        let Some(settings) = settings(config, &outbox) else { return };
+        let is_redeclared = settings.declarations != self.settings.borrow().declarations;
+        status.update(|status| {
             drop(self.settings.send_replace(settings));
-        }
+            if let Some(log) = &mut status.capture_log {
+                log.awaits_first_pass |= is_redeclared;
+            }
+        });
     }
 
     /// Asks the thread to stop. The future completes when the thread has closed both files, however long that takes.
@@ -233,6 +240,10 @@ async fn wait_for_start(mut leadership: watch::Receiver<LeaderStatus>, mut is_st
         () = tokio::time::sleep(START_TIMEOUT) => return,
     }
     let _ = tokio::time::timeout(START_TIMEOUT, is_started.wait_for(|is_started| *is_started)).await;
+}
+
+fn is_missing_or_empty(path: &Path) -> bool {
+    path.metadata().map_or(true, |file| file.len() == 0)
 }
 
 struct Worker {
@@ -389,7 +400,7 @@ impl Worker {
         };
         if problem != self.problem && problem.is_empty() {
             tracing::info!(database = %path.display(), "capturing again");
-        } else if problem != self.problem && path.metadata().map_or(true, |file| file.len() == 0) {
+        } else if problem != self.problem && is_missing_or_empty(&path) {
             tracing::warn!(why = problem, "waiting for the application's file");
         } else if problem != self.problem {
             tracing::error!(why = problem, "cannot capture the application's changes; retrying, and no change is lost");
@@ -414,7 +425,13 @@ impl Worker {
             has_rollback_journal: found.delay.is_some() && found.has_rollback_journal,
             ..CaptureLog::from(found.unattended)
         };
-        self.context.shared_status.update(|status| status.capture_log = Some(log));
+        // All rows of a file that appears later get events.
+        let awaits_file = !problem.is_empty() && is_missing_or_empty(&path);
+        self.context.shared_status.update(|status| {
+            // The settings are read under the lock, so that the result is never older than the last reload.
+            let has_begun = self.reader.as_ref().is_some_and(|reader| reader.has_begun(&self.settings.borrow()));
+            status.capture_log = Some(CaptureLog { awaits_first_pass: !has_begun && !awaits_file, ..log });
+        });
         self.started.send_if_modified(|started| is_started && !std::mem::replace(started, true));
         self.problem = problem;
     }

@@ -7,13 +7,17 @@
 //! | [`monitors`] | Runs the [`inline`] monitor and the schema repair, which follow the application's migrations |
 //! | [`baseline`] | Follows the events of inline captures, and compares their tables. The [`inline`] monitor calls it. |
 //! | [`external`] | Runs the log reader of an external capture |
+//! | [`first_pass`] | Delays the message that the daemon has started until an external capture has begun |
+//! | [`known_outboxes`] | Remembers the outbox of an external capture, so that a later start does not leave it behind |
 //! | [`stream_backfill`] | Sends a table's existing rows to a stream that lacks them |
 
 mod baseline;
 pub(super) mod declared;
 pub(super) mod exclusions;
 pub(super) mod external;
+pub(super) mod first_pass;
 mod inline;
+pub(super) mod known_outboxes;
 mod monitors;
 mod stream_backfill;
 
@@ -65,7 +69,7 @@ impl CaptureTasks {
     pub(super) fn reconfigure(&self, config: &Config) {
         self.monitors.reconfigure(&config.capture);
         if let Some(external) = &self.external {
-            external.reconfigure(config);
+            external.reconfigure(config, &self.context.shared_status);
         }
     }
 

@@ -293,6 +293,10 @@ pub struct CaptureLog {
     pub custom_rows: u64,
     /// Why changes are not being captured. Empty if they are.
     pub problem: String,
+    /// A newly declared table or query has not been read for the first time, so its changes may get no events. Absent
+    /// if false.
+    #[serde(rename = "first_pass", skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_first_pass: bool,
     /// The application's file has an outbox of its own with pending events, which no daemon serves. Absent if false.
     #[serde(rename = "stranded", skip_serializing_if = "std::ops::Not::not")]
     pub is_stranded: bool,
@@ -323,6 +327,19 @@ impl From<Unattended> for CaptureLog {
 }
 
 impl CaptureLog {
+    /// Describes [`Self::awaits_first_pass`].
+    pub(crate) const FIRST_PASS: &str =
+        "the capture of newly declared tables and queries has not begun, and begins once they have been read";
+
+    /// Returns whether a daemon with an external capture must not yet claim that every change gets an event. `log` is
+    /// absent until the leader's reader has taken its first step.
+    pub(crate) fn is_beginning(log: Option<&Self>, role: RelayRole) -> bool {
+        match log {
+            Some(log) => log.awaits_first_pass,
+            None => matches!(role, RelayRole::Starting | RelayRole::Active),
+        }
+    }
+
     /// Returns what to do about a long [delay](Self::delay_ms).
     pub(crate) fn delay_remedy(&self) -> &'static str {
         if self.has_rollback_journal {

@@ -4,6 +4,7 @@ mod commands;
 mod custom_events;
 mod faults;
 mod harmless;
+mod history;
 mod life_cycle;
 #[cfg(target_os = "linux")]
 mod other_programs;

@@ -1,7 +1,7 @@
 //! The drop-in that `service install` derives from each kind of configuration.
 
-use super::{BLOG, Host, SHOP};
-use crate::support::{await_containing, await_eq, s};
+use super::{BLOG, CARGO_BIN, Host, SHOP};
+use crate::support::{assert_contains, await_containing, await_eq, s};
 
 impl Host {
     /// Installs the instance `name` with a configuration.
@@ -41,6 +41,21 @@ fn captures_run_with_the_least_access_that_works() {
     }
     host.sql("shop", "/home/shop/app.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY)");
     host.assert_captures("triggers", "shop", "/home/shop/app.db", false);
+}
+
+#[test]
+fn read_only_capture_that_ran_by_hand_is_installed_only_with_its_outbox() {
+    let host = Host::boot();
+    let run = format!("{CARGO_BIN} run --capture-from {SHOP} --capture orders --read-only");
+    // Root switches to the owner of the directory, who then remembers the outbox.
+    host.sh(&format!("systemd-run --unit trial --working-directory /home/shop {run}"));
+    await_containing("outboxd started", s(60), || host.sh("journalctl --unit trial"));
+    host.sh("systemctl stop trial");
+    let capture = format!("database = '{SHOP}'\ntables = ['orders']\nread_only = true");
+    let config = format!("database.path = '/var/lib/outboxd/outboxd.db'\n[capture]\n{capture}");
+    host.machine.write("etc/outboxd/config.toml", &config);
+    assert_contains(&host.fail(78, "service install"), &["another outbox, /home/shop/outboxd.db"]);
+    host.sh("mkdir -p /var/lib/outboxd; mv /home/shop/outboxd.db* /var/lib/outboxd/; outboxd service install");
 }
 
 #[test]

@@ -3,6 +3,8 @@
 //! Lookups go through the C library. With glibc they follow nsswitch.conf(5), and so include LDAP and SSSD accounts. A
 //! static musl build reads /etc/passwd and /etc/group, and finds other accounts only through nscd.
 
+use std::path::PathBuf;
+
 use nix::unistd::{Gid, Group, Uid, User};
 
 use crate::platform;
@@ -31,6 +33,13 @@ pub trait Accounts {
 /// The accounts of this machine.
 #[derive(Clone, Copy, Debug)]
 pub struct SystemAccounts;
+
+impl SystemAccounts {
+    /// Returns a user's home directory.
+    pub fn home(self, uid: u32) -> Option<PathBuf> {
+        find_user(uid).map(|user| user.dir)
+    }
+}
 
 impl Accounts for SystemAccounts {
     fn user_name(&self, uid: u32) -> String {

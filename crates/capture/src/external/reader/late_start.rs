@@ -9,7 +9,7 @@ use super::ReaderSettings;
 use crate::external::store::{CapturedFile, State};
 use outboxd_store::sqlite::stamp::FileStamp;
 
-/// A capture that takes longer to begin is late. The daemon reports that it has started a second later in any case.
+/// A capture that takes longer to begin is late. The daemon reports that it is ready a second later in any case.
 const LATE: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Default)]
@@ -31,6 +31,19 @@ impl LateStart {
         let late = self.declared.filter(|(at, _)| *at + LATE <= now);
         state.file.waiting_since.or(late.map(|(_, stamp)| stamp))
     }
+}
+
+/// Returns whether a change that is made now is certain to get an event.
+pub(super) fn has_begun(settings: &ReaderSettings, state: &State) -> bool {
+    let awaits_plan = !settings.declarations.backfill && is_waiting(settings, state);
+    !awaits_plan && !lacks_baseline(settings, state)
+}
+
+/// See [`ReaderStatus::lacks_baseline`](super::ReaderStatus::lacks_baseline).
+pub(super) fn lacks_baseline(settings: &ReaderSettings, state: &State) -> bool {
+    let needs_baseline = |capture: &i64| settings.read_only || state.records[capture].query.is_some();
+    let mut comparisons = state.active_comparisons();
+    comparisons.any(|(capture, comparison)| needs_baseline(capture) && comparison.kind_if_new.is_none())
 }
 
 /// Returns whether a table or a query is declared that no finished plan has dealt with.

@@ -61,7 +61,7 @@ pub use original::Original;
 use outboxd_event::Millis;
 use outboxd_store::sqlite::error::{Result, StoreError};
 use outboxd_store::sqlite::guest::{self, Locking};
-pub use owner::{check_standby, other_outbox};
+pub use owner::{check_standby, is_outbox_of, other_outbox};
 use steps::Steps;
 pub use upkeep::{OverdueWrite, WriteKind};
 
@@ -215,6 +215,12 @@ impl LogReader {
 
     pub fn status(&self) -> &ReaderStatus {
         &self.steps.status
+    }
+
+    /// Returns whether every change to the tables and queries of `settings` gets an event from now on. The result is false
+    /// until a step has read the stored state.
+    pub fn has_begun(&self, settings: &ReaderSettings) -> bool {
+        self.state.as_ref().is_some_and(|state| late_start::has_begun(settings, state))
     }
 
     pub fn take_notices(&mut self) -> Vec<Notice> {

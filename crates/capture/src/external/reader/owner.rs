@@ -8,7 +8,8 @@ use super::ReaderSettings;
 use super::context::Context;
 use crate::external::application;
 use crate::external::log::{self, Marker};
-use crate::external::store::CapturedFile;
+use crate::external::store::{CapturedFile, Cursor};
+use outboxd_store::schema;
 use outboxd_store::sqlite::connection::FileIdentity;
 use outboxd_store::sqlite::error::{Result, StoreError};
 use outboxd_store::sqlite::guest::Locking;
@@ -50,6 +51,27 @@ pub fn other_outbox(application: &Path, own: &Path) -> Result<Option<PathBuf>> {
     let marker = application::read(application, Locking::of_capture(false), |snapshot| log::marker(snapshot))?;
     let outbox = marker.filter(|marker| is_current(marker, application)).map(|marker| marker.outbox);
     Ok(outbox.filter(|outbox| !is_same_file(outbox, own)))
+}
+
+/// Returns whether `outbox` is an outbox that has captured `application`. Neither writes nor locks a file.
+///
+/// # Errors
+/// Fails if `outbox` is a database that cannot be read.
+pub fn is_outbox_of(outbox: &Path, application: &Path) -> Result<bool> {
+    if !outbox.is_file() || application::is_missing_or_empty(outbox) {
+        return Ok(false);
+    }
+    let has_captured = |conn: &Connection| {
+        if schema::stored_sql(conn, "outboxd_meta")?.is_none() {
+            return Ok(false);
+        }
+        let is_paired = CapturedFile::read(conn)?.is_some_and(|file| is_same_file(&file.path, application));
+        Ok(is_paired && Cursor::read(conn)?.position.is_some())
+    };
+    match application::read(outbox, Locking::Never, |snapshot| has_captured(snapshot)) {
+        Err(StoreError::NotADatabase { .. }) => Ok(false),
+        result => result,
+    }
 }
 
 /// Refuses a log that another outbox is reading, even if this outbox is a copy of the other outbox.

@@ -11,7 +11,7 @@ use super::observe::{Observer, View};
 use super::scan::Scan;
 use super::schedule::{Action, EmitState, Mode, Observation, PlanState, Removable, Schedule};
 use super::upkeep::{Upkeep, WriteStatus};
-use super::{Next, ReaderSettings, ReaderStatus};
+use super::{Next, ReaderSettings, ReaderStatus, late_start};
 use crate::external::application;
 use crate::external::notice::Notice;
 use crate::external::store::Cursor;
@@ -254,10 +254,7 @@ impl Steps {
     }
 
     fn record_status(&mut self, view: &View, seen: &Observation, Context { settings, state, .. }: Context<'_>) {
-        let mut comparisons = state.active_comparisons();
-        let needs_baseline = |capture: &i64| settings.read_only || state.records[capture].query.is_some();
-        self.status.lacks_baseline =
-            comparisons.any(|(capture, comparison)| needs_baseline(capture) && comparison.kind_if_new.is_none());
+        self.status.lacks_baseline = late_start::lacks_baseline(settings, state);
         self.status.unattended = view.unattended;
         self.status.unread = seen.log.map_or(0, |log| log.last.abs_diff(log.position));
         self.status.emit_backlog = view.emit_backlog;
