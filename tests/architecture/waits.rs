@@ -33,6 +33,7 @@ const SLEEPS_AS_INPUT: &[(&str, &str)] = &[
 /// The functions that may compare the elapsed time with a limit.
 const TIMED_RUNS: &[(&str, &str)] = &[
     // They run for a configured time.
+    ("tests/process/chaos/ordinary_use.rs", "receivers_equal_their_sources_after_each_act_of_an_owner"),
     ("tests/process/chaos/pipeline.rs", "every_event_takes_effect_once_and_in_order_through_power_failures"),
     ("tests/process/chaos.rs", "random_faults_and_operator_actions_preserve_guarantees"),
 ];

@@ -9,11 +9,13 @@
 //! `OUTBOXD_CHAOS_SEED` repeats a sequence of actions. `OUTBOXD_CHAOS_PLAY=discard,freeze-server` restricts the run to
 //! the listed operator actions and faults.
 //!
-//! [`pipeline`] has a second scenario, in which the server loses messages. It reads the same variables.
+//! Two more scenarios read the same variables. In [`pipeline`], the server loses messages. In [`ordinary_use`], an owner
+//! works with the default settings.
 
 mod faults;
 mod operators;
 mod oracle;
+mod ordinary_use;
 mod pipeline;
 mod receivers;
 

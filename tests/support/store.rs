@@ -34,6 +34,18 @@ impl SavedStore {
         std::fs::remove_dir_all(&messages).expect("remove messages");
         copy(&self.0.join(MESSAGES), &messages).expect("put the messages back");
     }
+
+    /// Like [`Self::put_messages_back`], but the stream's later index stays, so the lost messages leave a hole.
+    pub fn put_messages_back_without_index(&self, world: &World) {
+        let path = store(world).join(MESSAGES).join("index.db");
+        let index = std::fs::read(&path).expect("read the index");
+        self.put_messages_back(world);
+        std::fs::write(path, index).expect("write the index");
+    }
+
+    pub fn remove(self) {
+        std::fs::remove_dir_all(self.0).expect("remove the saved store");
+    }
 }
 
 /// Removes the store of the stopped server.
