@@ -39,9 +39,9 @@ enum Loss {
 fn handler_bug(scenario: &mut Scenario, list: &str) {
     scenario.billing.set_billing_handlers(&format!("nullif({TOTAL}, 0)"));
     scenario.billing.reload();
+    scenario.work();
     application::place_order(&scenario.shop, 0);
     execute(&scenario.shop, "UPDATE orders SET total = 5 WHERE total = 0");
-    scenario.work();
     let listed_events = || run_json(&scenario.billing.node, list).as_array().expect("a list").len();
     await_in(list, 1.., HANDLER_BACKOFF + TIMEOUT, listed_events);
     scenario.billing.set_billing_handlers(TOTAL);
@@ -108,8 +108,11 @@ fn start_elsewhere(scenario: &mut Scenario) {
     elsewhere.node.set("database.path", scenario.shop.file().display().to_string());
     scenario.shop.stop();
     elsewhere.start();
-    scenario.work();
-    eventually("the copy to follow the shop", TIMEOUT, || oracle::check_copy(scenario));
+    // The first changes may come before the daemon has looked at the triggers.
+    for _ in 0..2 {
+        scenario.work();
+        eventually("the copy to follow the shop", TIMEOUT, || oracle::check_copy(scenario));
+    }
     elsewhere.stop();
     scenario.work();
     scenario.shop.start();

@@ -1,6 +1,6 @@
 //! What must hold after each act: every receiver's rows equal its source's, and each event has had one effect.
 //!
-//! The oracle reads only the application's tables. What a daemon reports makes no difference.
+//! The oracle reads only tables. What a daemon reports makes no difference.
 
 use std::collections::BTreeSet;
 
@@ -9,18 +9,23 @@ use super::site::Site;
 use crate::support::query_column;
 
 const ORDERS: &str = "SELECT id || '=' || total FROM orders";
+const CHANGES: &str = "SELECT event_id FROM outbox_events WHERE aggregate_type = 'orders'";
 
 /// Returns a difference, which may still go away. Panics at a second effect, which cannot.
 pub(super) fn check(scenario: &Scenario) -> Result<(), String> {
     let shops = || [&scenario.shop].into_iter().chain(&scenario.second_shop);
-    // Billing comes first. Once it has all orders, the events that it has applied are final.
-    let orders = shops().try_for_each(|shop| check_orders(scenario, shop));
     let applied = once_each("billing", query_column(&scenario.billing, "SELECT event_id FROM applied"));
     let mut charges = vec![("the endpoint", once_each("the endpoint", scenario.endpoint.charges()))];
     for shop in shops() {
         charges.push((&shop.name, once_each(&shop.name, query_column(shop, "SELECT cause FROM charges"))));
     }
-    orders?;
+    for shop in shops() {
+        check_orders(scenario, shop)?;
+        // Billing has also applied the events that a restore has taken from the shop.
+        if let Some(event) = rows(shop, CHANGES).difference(&applied).next() {
+            return Err(format!("billing has not applied event {event} of {}", shop.name));
+        }
+    }
     for (receiver, causes) in &charges {
         compare(&format!("the charges at {receiver}"), causes, &applied)?;
     }
