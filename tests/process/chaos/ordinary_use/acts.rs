@@ -91,7 +91,7 @@ fn second_daemon(scenario: &mut Scenario) {
     let name = scenario.unique_name("shop");
     let node = scenario.shop.node.copy_to(&scenario.world.path().join(&name)).expect("copy configuration");
     let mut second = Site::with_node(&name, node);
-    restores::copy_idle_file(&scenario.shop, &second.file());
+    restores::copy_idle_file(&mut scenario.shop, &second.file());
     execute(&second, "DELETE FROM orders");
     application::fill(&second, &mut scenario.rng);
     second.start();

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rand::RngExt;
-use rustix::process::{FlockType, fcntl_getlk};
+use rustix::process::{FlockType, Signal, fcntl_getlk};
 
 use super::site::Site;
 use super::{Act, Scenario, TIMEOUT};
-use crate::support::{Database, await_eq, await_status, eventually, run, run_args};
+use crate::support::{Database, await_status, eventually, run, run_args};
 
 pub(super) const ALL: &[(&str, Act)] = &[
     ("db-restore-shop", |scenario| db_restore(scenario, SHOP)),
@@ -50,19 +50,19 @@ fn cp_restore(scenario: &mut Scenario, site: Selector) {
     let stops_daemon = scenario.rng.random_ratio(1, 3);
     println!("            the daemon is stopped: {stops_daemon}");
     let restored = site(scenario);
-    await_idle(restored);
+    let file = restored.file();
     if stops_daemon {
         restored.stop();
-    }
-    cp(&backup, &restored.file());
-    if stops_daemon {
+        cp(&backup, &file);
         restored.start();
+    } else {
+        while_idle(restored, || cp(&backup, &file));
     }
     scenario.work();
 }
 
 /// Returns a new backup, or sometimes the site's previous one, which other acts have followed.
-fn choose_backup(scenario: &mut Scenario, site: Selector, back_up: fn(&Site, &Path)) -> PathBuf {
+fn choose_backup(scenario: &mut Scenario, site: Selector, back_up: fn(&mut Site, &Path)) -> PathBuf {
     let prefers_previous = scenario.rng.random_ratio(1, 3);
     let name = scenario.unique_name("backup");
     let site = site(scenario);
@@ -78,31 +78,37 @@ fn choose_backup(scenario: &mut Scenario, site: Selector, back_up: fn(&Site, &Pa
     backup
 }
 
-/// Repeats the `cp` if the daemon has written meanwhile, because the manual promises a whole copy only otherwise.
-pub(super) fn copy_idle_file(site: &Site, to: &Path) {
-    let modified = || std::fs::metadata(site.file()).and_then(|file| file.modified()).expect("read file time");
-    eventually("a copy of the idle file", TIMEOUT, || {
-        await_idle(site);
-        let before = modified();
-        cp(&site.file(), to);
-        let is_undisturbed = !is_open(site) && modified() == before;
-        if is_undisturbed { Ok(()) } else { Err("the daemon has opened the file") }
-    });
+pub(super) fn copy_idle_file(site: &mut Site, to: &Path) {
+    let file = site.file();
+    while_idle(site, || cp(&file, to));
 }
 
-/// Waits until the daemon has delivered every event and has closed the file.
-fn await_idle(site: &Site) {
+/// Runs `action` once the daemon has delivered every event and has closed the file. The daemon is frozen meanwhile,
+/// because on a slow machine one of its periodic writes could otherwise fall into a `cp`.
+fn while_idle(site: &mut Site, action: impl FnOnce()) {
     await_status(&site.node, "an empty backlog", TIMEOUT, |status| {
         let webhooks = status["webhooks"].as_array().expect("a list");
         status["outbox"]["pending"] == 0 && webhooks.iter().all(|webhook| webhook["pending"] == 0)
     });
-    await_eq("the daemon to close the file", false, TIMEOUT, || is_open(site));
+    // Opening the file for each poll would look like a busy application.
+    let file = File::open(site.file()).expect("open file");
+    eventually("the daemon to close the file", TIMEOUT, || {
+        ensure_unlocked(&file)?;
+        site.node.daemon().expect("daemon was started").freeze().expect("freeze daemon");
+        ensure_unlocked(&file).inspect_err(|_| thaw(site))
+    });
+    action();
+    thaw(site);
 }
 
-/// Each connection to a database in WAL mode holds a lock. This process must have none, which closing the file would drop.
-fn is_open(site: &Site) -> bool {
-    let file = File::open(site.file()).expect("open file");
-    fcntl_getlk(&file, &FlockType::WriteLock.into()).expect("query locks").is_some()
+/// Each connection to a database in WAL mode holds a lock.
+fn ensure_unlocked(file: &File) -> Result<(), &'static str> {
+    let lock = fcntl_getlk(file, &FlockType::WriteLock.into()).expect("query locks");
+    if lock.is_some() { Err("the file is open") } else { Ok(()) }
+}
+
+fn thaw(site: &mut Site) {
+    site.node.signal(Signal::CONT).expect("send SIGCONT");
 }
 
 fn cp(from: &Path, to: &Path) {
