@@ -9,8 +9,8 @@
 //! `OUTBOXD_CHAOS_SEED` repeats a sequence of actions. `OUTBOXD_CHAOS_PLAY=discard,freeze-server` restricts the run to
 //! the listed operator actions and faults.
 //!
-//! Two more scenarios read the same variables. In [`pipeline`], the server loses messages. In [`ordinary_use`], an owner
-//! works with the default settings.
+//! Two more scenarios read the same variables. In [`pipeline`], the server loses messages. In [`ordinary_use`], an
+//! owner works with the default settings.
 
 mod faults;
 mod operators;
