@@ -261,9 +261,9 @@ fn keys_of_any_storage_class_and_the_last_bit_of_a_real_are_compared() {
         [
             "users.deleted (empty)",
             "users.deleted 01",
+            "users.snapshot a\u{fffd}",
             "users.snapshot u",
-            "users.snapshot 00ff",
-            "users.snapshot a\u{fffd}"
+            "users.snapshot 00ff"
         ]
     );
 }

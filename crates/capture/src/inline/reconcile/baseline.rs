@@ -55,7 +55,7 @@ pub(super) struct Header {
     pub(super) last_event: Option<String>,
     /// Every destination has finished the events up to here.
     pub(super) settled: Seq,
-    /// After a restore, receivers may ignore the events up to here as outdated.
+    /// After a restore, receivers may ignore the events up to here as outdated, or get them a second time.
     pub(super) doubted_until: Seq,
     /// The `last_seq` before the latest restore.
     pub(super) lost_until: Seq,

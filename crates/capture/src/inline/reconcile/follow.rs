@@ -4,11 +4,12 @@ use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Row};
 
 use super::baseline::Cause;
-use super::requests::{self, LostChange, Record};
+use super::requests::{LostChange, Record};
 use super::rows::{Members, RowReader, StoredRow};
 use super::{Result, STEP, Session, erased};
 use outboxd_event::Seq;
 use outboxd_store::outbox::{generated_source, generation, origin};
+use outboxd_store::schema::captures::delivered_seq;
 use outboxd_store::schema::meta::{self, Family, Integer};
 use outboxd_store::sqlite::error::{Step, StoreError};
 use outboxd_store::sqlite::sql_value::OwnedValue;
@@ -96,7 +97,7 @@ impl Session<'_> {
             return Ok(false);
         }
         self.follow_erasures()?;
-        let settled = requests::settled_seq(self.conn)?;
+        let settled = delivered_seq(self.conn)?;
         self.baseline.header.settled = settled;
         self.baseline.file.execute_cached("DELETE FROM deleted WHERE seq <= ?1", [settled])?;
         Ok(true)
@@ -113,7 +114,7 @@ impl Session<'_> {
             generation::highest_seq(self.conn)? < header.last_seq || last_event.is_some() && !has_last_event;
         let end = match recorded_end {
             Some(end) => end,
-            None if is_behind => requests::settled_seq(self.conn)?.min(header.last_seq - 1),
+            None if is_behind => delivered_seq(self.conn)?.min(header.last_seq - 1),
             None => return Ok(()),
         };
         if !has_last_event && end < header.last_seq {
@@ -195,23 +196,42 @@ impl Session<'_> {
         // The application can write events of the same type.
         let Some(row) = Members::of_event(&payload) else { return Ok(()) };
         let id = ToSqlOutput::Borrowed(event.get_ref_unwrap(2));
-        let is_doubted = seq <= self.baseline.header.doubted_until;
         if has_owed {
             self.baseline.file.execute_cached(FORGET_OWED, (index, &id))?;
         }
-        if is_deletion && !is_doubted {
+        if seq <= self.baseline.header.doubted_until {
+            return self.apply_doubted_event(index, &id, &row, is_deletion);
+        }
+        if is_deletion {
             self.baseline.file.execute_cached(FORGET_KNOWN, (index, &id))?;
             self.baseline.file.execute_cached(REMEMBER_DELETION, (seq, index, &id, row.select()))?;
             return Ok(());
         }
-        let hash = if is_doubted {
-            None
-        } else if row.is_whole() {
+        let hash = if row.is_whole() {
             Some(row.hash())
         } else {
             self.hash_of_current_row(index, &aggregate_type, &as_text(event.get_ref_unwrap(2)))?
         };
         self.baseline.file.execute_cached(UPSERT, (index, &id, row.select(), hash, seq))?;
+        Ok(())
+    }
+
+    /// Receivers may apply the event or ignore it. Its row is in doubt unless both give the same result.
+    fn apply_doubted_event(
+        &self,
+        index: i64,
+        id: &ToSqlOutput<'_>,
+        row: &Members<'_>,
+        is_deletion: bool,
+    ) -> Result<()> {
+        const DELETION: &str = "UPDATE known SET hash = NULL, is_inbound = 0 WHERE capture = ?1 AND id = ?2";
+        const WRITE: &str = "INSERT INTO known (capture, id, key) VALUES (?1, ?2, ?3)
+            ON CONFLICT DO UPDATE SET key = coalesce(?3, key), hash = NULL, is_inbound = 0 WHERE hash IS NOT ?4 OR key IS NULL";
+        if is_deletion {
+            self.baseline.file.execute_cached(DELETION, (index, id))?;
+        } else {
+            self.baseline.file.execute_cached(WRITE, (index, id, row.select(), row.hash()))?;
+        }
         Ok(())
     }
 

@@ -11,7 +11,8 @@ use crate::inline::record::recorded;
 use outboxd_event::jetstream::stored_event::StoredEvent;
 use outboxd_event::{Millis, Seq};
 use outboxd_store::outbox::{generation, reconcile};
-use outboxd_store::schema::{self, meta, webhooks};
+use outboxd_store::schema::captures::delivered_seq;
+use outboxd_store::schema::{self, meta};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::sql_text::literal;
 use outboxd_store::sqlite::sql_value::OwnedValue;
@@ -128,25 +129,10 @@ fn awaits_stream(conn: &Connection) -> Result<bool> {
     Ok(reconcile::may_be_restored(conn)? && !meta::WEBHOOKS_ONLY.exists(conn)?)
 }
 
-/// Returns a `seq` up to which every destination has finished every event, or has failed to.
-pub(super) fn settled_seq(conn: &Connection) -> Result<Seq> {
-    const STREAM: &str =
-        "SELECT min(seq) - 1 FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'";
-    const WEBHOOKS: &str = "SELECT min(coalesce((SELECT seq - 1 FROM outboxd_webhook_deliveries
-            WHERE webhook = w.name AND state <> 'discarded' ORDER BY seq LIMIT 1), position))
-        FROM outboxd_webhooks w WHERE configured";
-    let mut settled = generation::highest_seq(conn)?;
-    for sql in [Some(STREAM), webhooks::exist(conn)?.then_some(WEBHOOKS)].into_iter().flatten() {
-        let limit: Option<Seq> = conn.fetch_one(sql, [], |row| row.get(0)).step(STEP)?;
-        settled = settled.min(limit.unwrap_or(settled));
-    }
-    Ok(settled)
-}
-
 /// Returns whether some destination may lack an event of this type up to `end`.
 pub(super) fn has_unsettled_events(conn: &Connection, aggregate_type: &str, end: Seq) -> Result<bool> {
     const SQL: &str = "SELECT 1 FROM outbox_events WHERE aggregate_type = ?1 AND +seq > ?2 AND +seq <= ?3";
-    let settled = settled_seq(conn)?;
+    let settled = delivered_seq(conn)?;
     Ok(settled < end && conn.exists(SQL, (aggregate_type, settled, end)).step(STEP)?)
 }
 
@@ -177,7 +163,7 @@ impl BaselineInputs {
             last_seq: generation::highest_seq(conn)?,
             awaits_stream: awaits_stream(conn)?,
             schema_version: schema::cookie(conn)?,
-            settled: settled_seq(conn)?,
+            settled: delivered_seq(conn)?,
             records,
             has_baseline,
         }))

@@ -244,12 +244,12 @@ fn rebuild_that_pastes_the_triggers_again_records_a_gap() {
     let script = dry_run(&mut file);
     file.run("INSERT INTO users DEFAULT VALUES");
     script.iter().for_each(|sql| file.run(sql));
-    assert!(!requests::has_gap(&file.conn, "users").unwrap());
+    assert!(!requests::has_gap(&file.conn, "user").unwrap());
     assert_eq!(dry_run(&mut file), script, "a table that is captured has the same script");
 
     file.run(&format!("DROP TABLE users; {USERS}; INSERT INTO users DEFAULT VALUES"));
     script.iter().for_each(|sql| file.run(sql));
-    assert!(requests::has_gap(&file.conn, "users").unwrap());
+    assert!(requests::has_gap(&file.conn, "user").unwrap());
 }
 
 #[test]
