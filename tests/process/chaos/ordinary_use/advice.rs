@@ -17,7 +17,10 @@ pub(super) fn follow_if_stopped(site: &mut Site) -> String {
     for problem in problems(&status) {
         report += &format!("\n{}: {problem}", site.name);
         let follow = match problem["kind"].as_str() {
-            Some("dead_letters") => retry_dead_letters,
+            Some("dead_letters") => |site: &mut Site, advice: &str| retry(site, advice, "id"),
+            Some("events_failed" | "webhook_events_failed") => {
+                |site: &mut Site, advice: &str| retry(site, advice, "event_id")
+            }
             Some("inbox_refused") => name_inbox,
             Some("source_taken") => separate_from_original,
             _ => continue,
@@ -31,13 +34,17 @@ pub(super) fn follow_if_stopped(site: &mut Site) -> String {
     report
 }
 
-/// The owner has already fixed the cause.
-fn retry_dead_letters(site: &mut Site, advice: &str) {
+/// The advice has one command that lists failures and one that retries them. `id_field` is a key in the list's JSON.
+fn retry(site: &Site, advice: &str, id_field: &str) {
     let commands = Vec::from_iter(advice.split('`').skip(1).step_by(2));
     let [list, retry] = commands[..] else { panic!("expected two commands in: {advice}") };
-    let letters: Vec<Value> = serde_json::from_str(&shell(site, &format!("{list} --json"))).expect("a list");
-    for letter in letters {
-        shell(site, &retry.replace(" ID", &format!(" {}", letter["id"])));
+    if !retry.contains(" ID") {
+        shell(site, retry);
+        return;
+    }
+    let failures: Vec<Value> = serde_json::from_str(&shell(site, &format!("{list} --json"))).expect("a list");
+    for failure in failures {
+        shell(site, &retry.replace(" ID", &format!(" {}", failure[id_field])));
     }
 }
 
