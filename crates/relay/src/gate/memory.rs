@@ -123,7 +123,7 @@ impl GateMemory {
             return Occasion::NewConnection;
         }
         let is_due = self.recheck_at(stream, false).is_some_and(|at| at <= now) || self.is_stale(stream, now);
-        if is_due { self.recheck() } else { Occasion::Reopening }
+        if is_due { self.recheck() } else { Occasion::Reopening { had_record: self.last_check.is_some() } }
     }
 
     pub(super) fn recheck(&self) -> Occasion {

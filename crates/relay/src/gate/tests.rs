@@ -144,6 +144,16 @@ fn connection_is_withheld_after_a_takeover_a_reconnect_and_a_pause() {
 }
 
 #[test]
+fn provisional_acks_are_recorded_again_after_a_restore_on_the_same_connection() {
+    let mut harness = Harness::publishing(Some("a"));
+    harness.checked.as_mut().expect("a record").provisional = None;
+    harness.step(GateInput::TookOver(8));
+    harness.finish_jobs();
+    assert!(harness.is_up());
+    assert!(harness.checked.expect("a record").provisional.is_some());
+}
+
+#[test]
 fn comparison_is_skipped_only_if_the_server_refuses_it_on_this_connection() {
     let mut harness = Harness::new(Some("a"));
     harness.step(GateInput::TookOver(7));

@@ -70,7 +70,10 @@ pub enum Occasion {
     /// The connection is new, or a pause has ended.
     NewConnection,
     /// The database has passed a check on this connection. A tenant's file is opened many times.
-    Reopening,
+    Reopening {
+        /// Whether that check has left a record of the provisional acks.
+        had_record: bool,
+    },
     /// The database has passed a check on this connection, at which the stream had this head. Since then, acks have
     /// become due for confirmation, the stream has changed, or a reported loss has been settled.
     Recheck(Option<Box<StreamHead>>),
@@ -281,7 +284,13 @@ impl LossCheck {
 
     fn on_begun(&mut self, outbox: OutboxState) -> CheckEffect {
         self.outbox = outbox;
-        if self.settings.occasion == Occasion::Reopening && self.is_same_stream() {
+        // The repair of a restored database removes the record. Without a new one, the next hole would go unnoticed.
+        let has_record = self.previous_provisional().is_some();
+        let is_checked = match self.settings.occasion {
+            Occasion::Reopening { had_record } => has_record || !had_record,
+            Occasion::NewConnection | Occasion::Recheck(_) => false,
+        };
+        if is_checked && self.is_same_stream() {
             return CheckEffect::Finish(Ok(CheckReport::default()));
         }
         if self.is_recheck() {
