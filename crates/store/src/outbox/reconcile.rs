@@ -364,6 +364,7 @@ impl Reconciliation {
 
     fn classify(&self, conn: &Connection, event: &StoredEvent) -> Result<EventMatch> {
         const ROW: &str = "SELECT seq, status = 'pending', stream_seq FROM outbox_events WHERE event_id = ?1";
+        const OTHER_VERSION: &str = "SELECT 1 FROM outbox_events WHERE seq = ?1 AND aggregate_version <> ?2";
         const TAKEN: &str = "SELECT 1 FROM outbox_events WHERE seq = ?1";
         // Compare the time too, because the sequences of a recreated stream restart at 1.
         if event.stream_seq <= self.reconciled.0 && event.stored_at <= self.reconciled.1 {
@@ -373,6 +374,13 @@ impl Reconciliation {
             conn.fetch_optional(ROW, [&event.event_id], |r| r.try_into()).step(STEP)?;
         Ok(match row {
             Some((_, true, _)) if repeats::is_renumbered(conn, &event.event_id, event.aggregate_version)? => {
+                EventMatch::Lost
+            }
+            // A handler has emitted it again since the restore, so the database does not know the stream's version.
+            Some((seq, true, _))
+                if seq > self.restored_end()
+                    && conn.exists(OTHER_VERSION, [seq, event.aggregate_version]).step(STEP)? =>
+            {
                 EventMatch::Lost
             }
             Some((seq, true, _)) => EventMatch::Pending(seq),
@@ -387,15 +395,21 @@ impl Reconciliation {
         })
     }
 
+    /// Returns the `seq` after which the events were written since a restore.
+    fn restored_end(&self) -> Seq {
+        if self.is_backup { self.highest_seq } else { Seq::MAX }
+    }
+
     fn finish(&mut self, tx: &Transaction<'_>, stream: &str, actor: &str) -> Result<()> {
         advance_seq(tx, self.into_lost.highest)?;
         let behind = std::mem::take(&mut self.into_lost.stale_aggregates);
         let repeats = repeats::find_pending(tx)?;
+        let restored_end = self.restored_end();
         if !behind.is_empty() || !repeats.is_empty() {
             without_update_guard(tx, || {
                 for (key, seen) in behind {
                     if !floors::has_own_versions(tx, &key)? {
-                        self.into_lost.renumbered += renumber(tx, &key, seen, (stream, self.oldest))?;
+                        self.into_lost.renumbered += renumber(tx, &key, seen, (stream, self.oldest), restored_end)?;
                     }
                 }
                 repeats::settle_stored(tx, &repeats)
@@ -495,14 +509,22 @@ pub fn advance_seq(tx: &Transaction<'_>, highest: Seq) -> Result<()> {
 /// been sent keeps its version.
 ///
 /// `scanned` is the stream's creation time and the sequence from which it was scanned. An in-doubt event that could
-/// only be in that range, but was not found there, was never sent.
-fn renumber(tx: &Transaction<'_>, key: &AggregateKey, seen: i64, scanned: (&str, u64)) -> Result<u64> {
+/// only be in that range, but was not found there, was never sent. Neither was an event after `restored_end` that only
+/// has a message id of its own, because a handler may have emitted it before.
+fn renumber(
+    tx: &Transaction<'_>,
+    key: &AggregateKey,
+    seen: i64,
+    scanned: (&str, u64),
+    restored_end: Seq,
+) -> Result<u64> {
     const PENDING: &str = "SELECT seq, aggregate_version FROM outbox_events
         WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND status = 'pending'
             AND seq NOT IN (SELECT seq FROM outboxd_suspects
-                WHERE replay <> 0 OR subjects <> '' OR stream_created <> ?3 OR floor + 1 < ?4)
+                WHERE (replay <> 0 OR subjects <> '' OR stream_created <> ?3 OR floor + 1 < ?4)
+                    AND NOT (seq > ?5 AND floor = ?6))
             AND json_valid(CAST(payload_json AS TEXT)) ORDER BY seq";
-    let waiting = (&*key.kind, &*key.id, scanned.0, sql_seq(scanned.1));
+    let waiting = (&*key.kind, &*key.id, scanned.0, sql_seq(scanned.1), restored_end, repeats::SKIP_LOOKUP);
     let mut rows: Vec<(Seq, i64)> = tx.fetch_all(PENDING, waiting, |r| r.try_into()).step(STEP)?;
     let leased = lease::leased_rows(tx, Millis::MIN)?;
     rows.retain(|(seq, _)| leased.binary_search(seq).is_err());
@@ -610,6 +632,18 @@ mod tests {
         }
         let after: i64 = file.conn.query_row("SELECT total_changes()", [], |r| r.get(0)).unwrap();
         assert_eq!(before, after);
+    }
+
+    #[test]
+    fn event_that_is_emitted_again_before_the_comparison_gets_a_version_above_its_first() {
+        let mut file = file();
+        mark_as_backup(&file.conn).unwrap();
+        file.emit("again", "a");
+        let tx = file.conn.transaction().unwrap();
+        repeats::mark_emitted_again(&tx, 1, 0).unwrap();
+        tx.commit().unwrap();
+        file.compare(&[&[recalled(11, "again", "a", 7, 2), recalled(10, "known", "a", 1, 1)]]);
+        assert_eq!(file.pending(), ["again a8 8"]);
     }
 
     #[test]
