@@ -166,6 +166,7 @@ fn capture_survives_table_rebuild() {
     nodes[1].set("capture.restore", false);
     for node in &mut nodes {
         node.start().expect("start daemon");
+        repair::await_baseline(&node.database());
         let migration = open(node);
         migration.execute_batch("INSERT INTO items VALUES ('x', 1)").expect("execute");
         STEPS.iter().for_each(|step| migration.execute_batch(step).expect(step));
@@ -175,7 +176,7 @@ fn capture_survives_table_rebuild() {
             status["doing"].as_str().is_some_and(|activity| activity.contains(expected))
         })
     };
-    await_activity(&nodes[0], "changes to items from ");
+    support::await_log(&nodes[0], "a capture was updated", s(20));
     await_activity(&nodes[1], "changes to items produce no events: its triggers are gone");
     for node in &nodes {
         open(node).execute_batch("INSERT INTO items VALUES ('y', 2, 'new')").expect("execute");
@@ -193,12 +194,10 @@ fn capture_survives_table_rebuild() {
             if incomplete == Some(expected) { Ok(()) } else { Err(format!("{incomplete:?}")) }
         })
     };
-    await_metric("outboxd_capture_incomplete 1");
-    let output = nodes[0].cli(&["capture", "backfill", "items"]).expect("run command").ok().expect("exit code 0");
-    assert_eq!(output, "items: created 2 events item.snapshot\n");
     await_metric("outboxd_capture_incomplete 0");
-    await_published(&nodes[0], 4, s(20));
+    assert_eq!(count_events(&nodes[0], "item.snapshot"), 0, "the rebuild has changed no row");
 
     open(&nodes[0]).execute_batch("DROP TABLE items").expect("drop");
     await_activity(&nodes[0], "changes to items produce no events: there is no table items");
+    await_metric("outboxd_capture_incomplete 1");
 }

@@ -38,10 +38,12 @@ impl Record {
 }
 
 /// Has the table with this aggregate type compared, because some of its changes may lack a complete event. Returns false,
-/// and does nothing, if the database has no baseline.
+/// and does nothing, unless the baseline has the table.
 pub fn compare_after_gap(tx: &Transaction<'_>, aggregate_type: &str) -> Result<bool> {
     const SQL: &str = "INSERT OR REPLACE INTO outboxd_meta (key, value) VALUES (?1, random())";
-    if !baseline::exists(tx) {
+    // The daemon reports a baseline that cannot be read.
+    let header = baseline::read_header(tx).unwrap_or_default().unwrap_or_default();
+    if !header.captures().any(|(_, saved)| saved.aggregate_type == aggregate_type && saved.is_complete) {
         return Ok(false);
     }
     tx.execute_cached(SQL, [meta::BASELINE_GAP.of(aggregate_type).name()]).step(STEP)?;
@@ -52,7 +54,7 @@ pub fn has_gap(conn: &Connection, aggregate_type: &str) -> Result<bool> {
     meta::BASELINE_GAP.of(aggregate_type).exists(conn)
 }
 
-/// Like [`compare_after_gap`], but records missed changes since `from` if the database has no baseline. Returns whether the
+/// Like [`compare_after_gap`], but records missed changes since `from` unless the baseline has the table. Returns whether the
 /// table is compared.
 pub fn record_gap(tx: &Transaction<'_>, table: &str, aggregate_type: &str, from: Option<Millis>) -> Result<bool> {
     let is_compared = compare_after_gap(tx, aggregate_type)?;
