@@ -176,7 +176,7 @@ fn capture_survives_table_rebuild() {
             status["doing"].as_str().is_some_and(|activity| activity.contains(expected))
         })
     };
-    support::await_log(&nodes[0], "a capture was updated", s(20));
+    crate::support::await_log(&nodes[0], "a capture was updated", s(20));
     await_activity(&nodes[1], "changes to items produce no events: its triggers are gone");
     for node in &nodes {
         open(node).execute_batch("INSERT INTO items VALUES ('y', 2, 'new')").expect("execute");
