@@ -17,7 +17,7 @@ use crate::control::tenants::TenantServices;
 use crate::control::{self, ControlMsg, DatabaseServices, Services};
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::capture::first_pass;
-use crate::daemon::capture::known_outboxes::KnownOutboxes;
+use crate::daemon::capture::known_outboxes::{self, KnownOutboxes};
 use crate::daemon::database::{Database, Destinations};
 use crate::daemon::settings::http_settings;
 use crate::daemon::webhooks::{WebhookClients, object_to_abandoning_stream};
@@ -320,7 +320,8 @@ async fn open(
     notifier: &Notifier,
 ) -> Result<(Store, Option<SharedLock>), StartError> {
     let path = &config.database.path;
-    let may_wait = signals.is_from_process();
+    let is_embedded = !signals.is_from_process();
+    let may_wait = !is_embedded;
     let attempts = async {
         let mut reported = "";
         let mut may_create = true;
@@ -333,7 +334,7 @@ async fn open(
                 && matches!(error, StoreError::NoFile { .. } | StoreError::NoTables { .. })
                 && std::mem::take(&mut may_create)
             {
-                if let Some(why) = known.and_then(|known| known.objection(path)) {
+                if !is_embedded && let Some(why) = known_outboxes::objection(config, known) {
                     return Err(fail(Exit::Config, "cannot start", &why));
                 }
                 outboxd_core::maintenance::init_external_outbox(path, &config.source, application)

@@ -11,6 +11,7 @@ use crate::config::Config;
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use outboxd_admin::dev::{self, Additions, DevDirectory, StreamUse, Survey};
+use outboxd_capture::external::reader;
 use outboxd_capture::{CaptureOptions, external};
 use outboxd_core::maintenance::{self, direct};
 use outboxd_store::sqlite::guest::Locking;
@@ -25,6 +26,9 @@ pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[Strin
     let application = context.config().capture.database.as_deref();
     let locking = Locking::of_capture(context.config().capture.read_only);
     application.map(|path| external::application::read(path, locking, |_| Ok(()))).transpose()?;
+    if let Some(application) = application.filter(|_| !context.config().capture.read_only) {
+        refuse_second_outbox(application, database)?;
+    }
     if database.try_exists().is_ok_and(|exists| !exists) {
         if application.is_some() {
             return Ok(Survey::default());
@@ -65,6 +69,26 @@ pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[Strin
         ))),
         StreamUse::None | StreamUse::Private | StreamUse::Other(_) => Ok(survey),
     }
+}
+
+/// The triggers in a file serve one outbox. A second one would never begin, or would take the log from the first.
+fn refuse_second_outbox(application: &Path, database: &Path) -> Result<(), CliError> {
+    let mut other = reader::other_outbox(application, database)?;
+    if other.is_none() && !database.exists() {
+        other = reader::outbox_left_behind(application, database, false);
+    }
+    let Some(other) = other else { return Ok(()) };
+    Err(CliError::config(format!(
+        "{} is captured by another outbox, {}, and there can be only one; nothing was changed",
+        shell_path(application),
+        shell_path(&other)
+    ))
+    .fix(format!(
+        "watch its events with `{tail}`, or add --read-only, which leaves that outbox alone; if it is from an earlier \
+         `outboxd dev`, continue with `--database {shown}`",
+        tail = suggest!(EventsTail, "--data", "--database", relative(&other)),
+        shown = shell_path(&other)
+    )))
 }
 
 /// Refuses a query that would show nothing. A file that cannot be read yet is left to the daemon.

@@ -6,7 +6,7 @@ use rusqlite::Connection;
 
 use crate::cli::capture::verification::describe_verification;
 use crate::cli::findings::{CAPTURED_COLUMNS, SKIPPED_TABLES};
-use crate::control::status::CaptureStatus;
+use crate::control::status::{CaptureStatus, Status};
 use outboxd_admin::maintenance::check::{Finding, Level};
 use outboxd_admin::reports::statistics::CaptureStats;
 use outboxd_capture::Captures;
@@ -19,11 +19,12 @@ use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::suggest;
 
 /// Returns nothing if the database or the captures cannot be read, which other checks report.
-pub(super) fn check(database: &Path) -> Vec<Finding> {
-    direct::read(database, findings).unwrap_or_default()
+pub(super) fn check(database: &Path, status: Option<&Status>) -> Vec<Finding> {
+    let has_error = status.is_some_and(|status| status.capture.has_log_problem());
+    direct::read(database, |conn| findings(conn, has_error)).unwrap_or_default()
 }
 
-fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
+fn findings(conn: &Connection, has_error: bool) -> Result<Vec<Finding>, StoreError> {
     const NAME: &str = CAPTURED_COLUMNS;
     let captures = Captures::read(conn)?;
     let mut found = Vec::new();
@@ -34,7 +35,7 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
         found.push(Finding::warn(
             "start of capture",
             ExternalCaptures::NOT_BEGUN,
-            ExternalCaptures::not_begun_remedy(),
+            ExternalCaptures::not_begun_remedy(has_error),
         ));
     }
     for skipped in stats.skipped.iter().filter(|table| !table.is_problem) {

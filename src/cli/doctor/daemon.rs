@@ -15,7 +15,10 @@ use crate::control::status::{Status, WebhookStatus};
 use crate::telemetry::shared_status::RelayRole;
 use outboxd_admin::maintenance::check::Finding;
 use outboxd_capture::external::admin::report::ExternalCaptures;
+use outboxd_capture::external::reader;
+use outboxd_core::maintenance::direct;
 use outboxd_store::suggest;
+use outboxd_store::suggestion::Suggestion;
 
 /// The daemon's status. `None` if no daemon is running, and an error if one does not respond or denies access.
 pub(super) type StatusResult = Result<Option<Status>, CliError>;
@@ -68,13 +71,7 @@ pub(super) fn check(
                 _ => suggest!(Run),
             };
             let fix = match captures {
-                Some(captures) if config.capture.database.is_none() => {
-                    let mut run = run.args(["--capture-from", &captures.database]);
-                    if captures.is_read_only {
-                        run = run.args(["--read-only"]);
-                    }
-                    format!("run `{run}` with the same --capture flags as before")
-                }
+                Some(captures) if config.capture.database.is_none() => advise_flags(context, captures, run),
                 Some(captures) if captures.is_read_only && !config.capture.read_only => {
                     format!("run `{}`, or set capture.read_only and start the service", run.args(["--read-only"]))
                 }
@@ -89,6 +86,25 @@ pub(super) fn check(
     };
     findings.extend(nats::check_dedupe_horizon(config));
     findings
+}
+
+/// Completes the command `run` with the flags of an external capture. A copy of an outbox still names the original's
+/// application's file, which it must not capture.
+fn advise_flags(context: &Context, captures: &ExternalCaptures, run: Suggestion) -> String {
+    let outbox = context.database();
+    let rightful = direct::read(outbox, |conn| reader::rightful_outbox(conn, outbox)).unwrap_or_default();
+    let file = if rightful.is_some() { "FILE" } else { &captures.database };
+    let mut run = run.args(["--capture-from", file]);
+    if captures.is_read_only {
+        run = run.args(["--read-only"]);
+    }
+    let Some(rightful) = rightful else { return format!("run `{run}` with the same --capture flags as before") };
+    format!(
+        "do not run this outbox on {}, which belongs to the outbox {}; for a staging copy, set another `source` and \
+         other destinations, and run `{run}` with a copy of that file and the --capture flags",
+        captures.database,
+        rightful.display()
+    )
 }
 
 /// Returns the unit that advice names, which is the default one if no unit is known to serve the database.

@@ -117,7 +117,7 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     found.extend(database_findings);
     let change_log = change_log::read(context.database());
     found.extend(change_log.iter().flat_map(|reading| reading.findings.clone()));
-    found.extend(captures::check(context.database()));
+    found.extend(captures::check(context.database(), daemon::status(&daemon)));
     if let Some(file) = diagnostics.as_ref().and_then(|diagnostics| diagnostics.application.as_ref()) {
         let uses_triggers = direct::read(context.database(), read_only::uses_triggers).unwrap_or(false);
         found.extend(application_file::check(file, Locking::of_capture(!uses_triggers)));

@@ -134,7 +134,7 @@ fn check_file(context: &Context, writer: &Credentials) -> FileReport {
     let mut findings = Vec::from_iter(permissions::check_database(path, writer));
     let (of_database, diagnostics) = database::check(context, &[]);
     findings.extend(of_database.into_iter().filter(|finding| finding.check != database::DISK));
-    findings.extend(captures::check(path));
+    findings.extend(captures::check(path, None));
     let status = super::stored_status(context);
     findings.extend(diagnostics.iter().flat_map(|_| daemon::describe_events(&status)));
     let mut problems = Diagnosis::of_status(&status);

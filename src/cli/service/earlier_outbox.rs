@@ -9,10 +9,11 @@ use crate::cli::CliError;
 use crate::config::Config;
 use crate::daemon::KnownOutboxes;
 use crate::platform;
+use outboxd_capture::external::reader::outbox_left_behind;
 use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
 
 /// Fails if the service would create an outbox although the caller, the user of `sudo` or the owner of the
-/// application's file remembers one.
+/// application's file remembers one, or the daemon would find one.
 pub(super) fn ensure_none(config: &Config) -> Result<(), CliError> {
     let own = &config.database.path;
     let Some(application) = &config.capture.database else { return Ok(()) };
@@ -20,9 +21,16 @@ pub(super) fn ensure_none(config: &Config) -> Result<(), CliError> {
         return Ok(());
     }
     let mut found = KnownOutboxes::of_process(application, false).and_then(|known| known.left_behind_by(own));
-    for uid in other_users(application) {
+    let find_nearby = || outbox_left_behind(application, own, config.capture.read_only);
+    let users = other_users(application);
+    if users.is_empty() {
+        found = found.or_else(find_nearby);
+    }
+    let find =
+        || KnownOutboxes::of_account(application).and_then(|known| known.left_behind_by(own)).or_else(find_nearby);
+    for uid in users {
         if found.is_none() {
-            found = find_as(uid, application, own)?;
+            found = find_as(uid, find)?;
         }
     }
     let Some(other) = found else { return Ok(()) };
@@ -40,15 +48,15 @@ fn other_users(application: &Path) -> BTreeSet<u32> {
 }
 
 /// Looks in a thread that becomes the user, so that root opens no file that the user has named.
-fn find_as(uid: u32, application: &Path, own: &Path) -> Result<Option<PathBuf>, CliError> {
+fn find_as(uid: u32, find: impl FnOnce() -> Option<PathBuf> + Send) -> Result<Option<PathBuf>, CliError> {
     let Some(gid) = SystemAccounts.primary_group(uid) else { return Ok(None) };
-    let find = || {
+    let as_user = || {
         platform::switch_user(uid, gid, &SystemAccounts.group_list(uid, gid)).map_err(|error| {
             let user = SystemAccounts.user_name(uid);
             CliError::failure(format!("cannot switch to the user {user} for the checks: {error}"))
         })?;
-        Ok(KnownOutboxes::of_account(application).and_then(|known| known.left_behind_by(own)))
+        Ok(find())
     };
-    let result = std::thread::scope(|scope| scope.spawn(find).join());
+    let result = std::thread::scope(|scope| scope.spawn(as_user).join());
     result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

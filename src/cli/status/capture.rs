@@ -27,6 +27,7 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
     let mut lines = Vec::new();
     if let Some(external) = external {
         let tables = format!("{} of {}", external.describe_count(), external.database);
+        let has_error = status.capture.has_log_problem();
         let log = log.as_ref().filter(|log| log.problem.is_empty());
         let delay = log.filter(|log| !log.is_locked_out).and_then(CaptureLog::delay_seconds);
         let state = match (delay, log) {
@@ -44,7 +45,7 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
         }
         if external.has_not_begun {
             lines.push(("waiting", ExternalCaptures::NOT_BEGUN.into()));
-            lines.push(("", ExternalCaptures::not_begun_remedy()));
+            lines.push(("", ExternalCaptures::not_begun_remedy(has_error)));
         } else if log.is_some_and(|log| log.awaits_first_pass) {
             lines.push(("waiting", CaptureLog::FIRST_PASS.into()));
         } else if log.is_some_and(|log| log.is_locked_out) {

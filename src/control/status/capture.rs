@@ -102,6 +102,11 @@ impl CaptureStatus {
         }
     }
 
+    /// Returns whether the status says why the application's changes cannot be captured.
+    pub(crate) fn has_log_problem(&self) -> bool {
+        self.log.as_ref().is_some_and(|log| !log.problem.is_empty())
+    }
+
     /// Adds what only the application's file shows, which includes the custom events that have not been read.
     pub(crate) fn set_log(&mut self, log: Option<CaptureLog>) {
         let emit_table = self.external.as_mut().and_then(|external| external.emit_table.as_mut());

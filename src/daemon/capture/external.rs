@@ -146,12 +146,23 @@ impl LogCapture {
             if let Captures::External(report) = context.store.read(Captures::read).await? {
                 let flag = if report.is_read_only() { " with --read-only" } else { "" };
                 let growth = if report.is_read_only() { "" } else { ", whose change log grows" };
-                let problem = format!(
-                    "this database captures {}{growth}, but capture.database is not set; set it or pass \
-                     --capture-from{flag}, or stop the daemon and run `{}`",
-                    report.application_path().display(),
-                    suggest!(DbUninstall)
-                );
+                let outbox = context.store.path().to_owned();
+                let rightful = context.store.read(move |conn| reader::rightful_outbox(conn, &outbox)).await?;
+                let application = report.application_path();
+                let problem = match rightful {
+                    Some(rightful) => format!(
+                        "capture.database is not set, and {}, which this database has captured, belongs to the outbox \
+                         {}; for a staging copy, set capture.database or --capture-from{flag} to a copy of that file",
+                        application.display(),
+                        rightful.display()
+                    ),
+                    None => format!(
+                        "this database captures {}{growth}, but capture.database is not set; set it or pass \
+                         --capture-from{flag}, or stop the daemon and run `{}`",
+                        application.display(),
+                        suggest!(DbUninstall)
+                    ),
+                };
                 tracing::error!("{problem}");
                 context
                     .shared_status
@@ -327,7 +338,7 @@ impl Worker {
     }
 
     fn step(&mut self, is_written: bool) -> Result<Next, StoreError> {
-        let Self { context, runtime, settings, stop, reader, heartbeat, notifier, opens, cpu_time, .. } = self;
+        let Self { context, runtime, settings, stop, reader, heartbeat, notifier, opens, cpu_time, problem, .. } = self;
         let reader = match reader {
             Some(reader) => reader,
             None => {
@@ -370,7 +381,7 @@ impl Worker {
         // The reader's own use of the file does not count.
         opens.iter_mut().for_each(OpenWatcher::reset);
         let path = settings.borrow().application.clone();
-        notices::log(reader.take_notices(), &path);
+        notices::log(reader.take_notices(), &path, !problem.is_empty());
         next
     }
 

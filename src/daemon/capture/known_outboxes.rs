@@ -14,8 +14,9 @@ use std::{fs, io};
 
 use sha2::{Digest, Sha256};
 
+use crate::config::Config;
 use crate::daemon::ResolvedPath;
-use outboxd_capture::external::reader::is_outbox_of;
+use outboxd_capture::external::reader::{is_outbox_of, outbox_left_behind};
 use outboxd_store::sqlite::accounts::SystemAccounts;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::shell;
@@ -87,24 +88,32 @@ impl KnownOutboxes {
         let is_own = || path.metadata().is_ok_and(|file| file.uid() == current_user());
         is_outbox_of(path, &self.application).unwrap_or_else(|_| is_own())
     }
+}
 
-    /// Returns why the daemon must not create an outbox at the path `new`.
-    pub(in crate::daemon) fn objection(&self, new: &Path) -> Option<String> {
-        let old = self.left_behind_by(new)?;
-        let quote = |path: &Path| shell::quote(&path.to_string_lossy());
+/// Returns why the daemon must not create the outbox of `config`.
+pub(in crate::daemon) fn objection(config: &Config, known: Option<&KnownOutboxes>) -> Option<String> {
+    let new = &config.database.path;
+    let application = config.capture.database.as_deref()?;
+    let remembered = known.and_then(|known| known.left_behind_by(new));
+    let old = remembered.or_else(|| outbox_left_behind(application, new, config.capture.read_only))?;
+    let application = application.canonicalize().unwrap_or_else(|_| application.into());
+    let quote = |path: &Path| shell::quote(&path.to_string_lossy());
+    let for_second_outbox = if config.capture.read_only {
         // With the variable, the new file is no more readable than the application's.
         let init = suggest!(DbInit, "--database", new.display());
-        Some(format!(
-            "{} already has the outbox {}, and a new one at {} would miss the changes since that outbox last ran; to \
-             continue with it, start with `--database {}`. To start anew, delete it; for a second outbox, first run \
-             `OUTBOXD_CAPTURE_DATABASE={} {init}`",
-            self.application.display(),
-            old.display(),
-            new.display(),
-            quote(&old),
-            quote(&self.application),
-        ))
-    }
+        format!("For a second outbox, first run `OUTBOXD_CAPTURE_DATABASE={} {init}`", quote(&application))
+    } else {
+        "Only a read-only capture can have a second outbox".into()
+    };
+    Some(format!(
+        "{} already has the outbox {}, and a new one at {} would miss the changes since that outbox last ran; to \
+         continue with it, start with `--database {}`. Delete it only if no receiver needs its events any more. \
+         {for_second_outbox}",
+        application.display(),
+        old.display(),
+        new.display(),
+        quote(&old),
+    ))
 }
 
 fn current_user() -> u32 {

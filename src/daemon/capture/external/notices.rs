@@ -10,7 +10,9 @@ use outboxd_event::quote;
 use outboxd_store::suggest;
 
 /// Logs the notices of one step. Tables share a line, because repeated messages are suppressed.
-pub(super) fn log(notices: Vec<Notice>, application: &Path) {
+///
+/// `has_error` is true if the daemon is reporting why it cannot capture.
+pub(super) fn log(notices: Vec<Notice>, application: &Path, has_error: bool) {
     let database = application.display();
     let mut changes = BTreeMap::<&str, Vec<String>>::new();
     let mut skipped = Vec::new();
@@ -63,7 +65,8 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
                 tracing::warn!(table, why, "cannot compare a table; some of its changes may have no events")
             }
             Notice::NotBegun => {
-                tracing::warn!(%database, "{}; {}", ExternalCaptures::NOT_BEGUN, ExternalCaptures::not_begun_remedy())
+                let remedy = ExternalCaptures::not_begun_remedy(has_error);
+                tracing::warn!(%database, "{}; {remedy}", ExternalCaptures::NOT_BEGUN);
             }
             Notice::RolledBack => {
                 tracing::warn!(%database, "rolled back a transaction that a crash of the application had interrupted")

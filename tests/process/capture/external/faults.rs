@@ -7,6 +7,7 @@ use outboxd_capture::inline::declared::Differences;
 use outboxd_lab::application;
 
 use super::{NOTES, Shop, TIMEOUT, await_status, eventually};
+use crate::support::await_containing;
 use crate::support::doctor::DoctorReport;
 use crate::support::{http_get, problems};
 
@@ -103,6 +104,7 @@ fn second_outbox_is_refused() {
     let mut second = Shop::without_file();
     second.node.set("capture.database", first.node.database().display().to_string()).start().expect("start daemon");
     second.await_stopped("it is captured by another outbox");
+    await_containing("correct the error that stops the capture", TIMEOUT, || second.node.log());
     first.execute("UPDATE notes SET body = 'second'");
     first.assert_events(1, &["notes.updated 1"]);
     assert!(second.events().is_empty());

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::process::Process;
 use rusqlite::Connection;
+use serde_json::json;
 
 use super::{Shop, TIMEOUT, await_status};
 use crate::support::{assert_contains, await_containing, await_eq, executable};
@@ -33,6 +34,24 @@ impl Shop {
 
     fn start_with_outbox(&mut self, name: &str) -> bool {
         self.node.set("database.path", name).start().is_ok()
+    }
+
+    /// Runs a capture whose files are in the directory `p`, stops it, and then inserts a row.
+    fn stopped_in_directory(outbox: &str, is_read_only: bool) -> Self {
+        let mut shop = Self::new();
+        std::fs::create_dir_all(shop.path("p/var")).expect("create the directory");
+        shop.rename("app.db", "p/app.db");
+        shop.node.set("capture.database", "p/app.db").set("capture.read_only", is_read_only);
+        assert!(shop.start_with_outbox(outbox));
+        await_containing(STARTED, TIMEOUT, || shop.node.log());
+        shop.node.stop(TIMEOUT).expect("stop");
+        let conn = Connection::open(shop.path("p/app.db")).expect("open database");
+        conn.execute_batch("INSERT INTO notes VALUES (1, 'first')").expect("insert");
+        shop
+    }
+
+    fn rename(&self, from: &str, to: &str) {
+        std::fs::rename(self.path(from), self.path(to)).expect("rename");
     }
 
     fn lock(&self) -> Connection {
@@ -91,7 +110,69 @@ fn remembered_path_that_no_longer_holds_the_outbox_refuses_nothing() {
 }
 
 #[test]
-fn dev_is_neither_refused_nor_remembered() {
+fn log_of_a_lost_outbox_is_sent_from_a_moved_file_but_not_from_a_copy() {
+    let mut shop = Shop::stopped_in_directory("lost.db", false);
+    std::fs::remove_file(shop.path("lost.db")).expect("remove the outbox");
+    std::fs::copy(shop.path("p/app.db"), shop.path("copy.db")).expect("copy");
+    shop.node.set("capture.database", "copy.db");
+    assert!(shop.start_with_outbox("staging.db"));
+    shop.assert_events(0, &[]);
+    assert_eq!(shop.node.status().expect("status")["capture"]["missed"], json!([]));
+    shop.node.stop(TIMEOUT).expect("stop");
+
+    shop.rename("p/app.db", "app.db");
+    shop.node.set("capture.database", "app.db");
+    assert!(shop.start_with_outbox("outboxd.db"));
+    shop.assert_events(0, &["notes.updated 1"]);
+    assert_eq!(shop.node.status().expect("status")["capture"]["missed"], json!(["notes"]));
+}
+
+#[test]
+fn outbox_that_has_moved_with_the_file_is_not_left_behind() {
+    for (outbox, is_read_only) in [("var/events.db", false), ("outboxd.db", true)] {
+        let mut shop = Shop::stopped_in_directory(&format!("p/{outbox}"), is_read_only);
+        shop.rename("p", "q");
+        shop.node.set("capture.database", "q/app.db");
+        assert!(!shop.start_with_outbox("second.db"));
+        assert!(!shop.path("second.db").exists());
+        let moved = shop.path(&format!("q/{outbox}")).display().to_string();
+        let log = shop.node.log();
+        assert_contains(&log, &[&format!("`--database {moved}`")]);
+        assert_eq!(log.contains("db init"), is_read_only, "{log}");
+        assert!(shop.start_with_outbox(&moved));
+        shop.assert_events(0, &["notes.created 1"]);
+    }
+}
+
+#[test]
+fn doctor_does_not_send_a_copy_of_the_outbox_to_the_file_of_the_original() {
+    for is_read_only in [false, true] {
+        let mut shop = Shop::stopped_in_directory("outboxd.db", is_read_only);
+        shop.run("db backup clone.db");
+        shop.node.unset("capture").write_config().expect("write config");
+        let advice = format!("--capture-from {}", shop.path("p/app.db").display());
+        let doctor = |outbox| shop.node.cli(&["doctor", "--database", outbox]).expect("run doctor").stdout;
+        assert_contains(&doctor("outboxd.db"), &[&advice]);
+        let of_clone = doctor("clone.db");
+        assert!(!of_clone.contains(&advice) && of_clone.contains("--capture-from FILE"), "{of_clone}");
+    }
+}
+
+#[test]
+fn dev_refuses_a_second_outbox_for_triggers() {
+    let mut shop = Shop::stopped_in_directory("p/outboxd.db", false);
+    for directory in ["p", "q"] {
+        shop.rename("p", directory);
+        shop.node.set("capture.database", format!("{directory}/app.db")).write_config().expect("write config");
+        let refused = shop.node.cli(&["dev", "--database", "dev.db"]).expect("dev exits");
+        assert_eq!(refused.code, Some(78), "{refused:?}");
+        assert_contains(&refused.stderr, &["captured by another outbox", &format!("{directory}/outboxd.db")]);
+        assert!(!shop.path("dev.db").exists());
+    }
+}
+
+#[test]
+fn read_only_dev_is_neither_refused_nor_remembered() {
     let mut shop = Shop::with_remembered_outbox();
     let mut command = shop.node.command(&["dev", "--database", "dev.db"]);
     command.env("XDG_STATE_HOME", shop.path("state"));

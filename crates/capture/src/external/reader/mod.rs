@@ -17,13 +17,14 @@
 //! | `scan` | Compare what each write may have changed, in a read-only capture |
 //! | `upkeep`, `repair` | Write to the application's file |
 //! | `late_start` | Notice that declared captures cannot begin |
-//! | `owner`, `original` | Make sure that an application's file and its outbox stay a pair |
+//! | `owner`, `original`, `earlier_outbox` | Make sure that an application's file and its outbox stay a pair |
 
 mod batch;
 mod chunk_source;
 mod comparer;
 mod context;
 mod copying;
+mod earlier_outbox;
 mod emit_watch;
 mod file;
 mod late_start;
@@ -56,12 +57,13 @@ use super::write::job::{Job, Work};
 use crate::common::declared::Declarations;
 use context::{Context, Outbox};
 pub use copying::FileUse;
+pub use earlier_outbox::{is_outbox_of, outbox_left_behind};
 use late_start::LateStart;
 pub use original::Original;
 use outboxd_event::Millis;
 use outboxd_store::sqlite::error::{Result, StoreError};
 use outboxd_store::sqlite::guest::{self, Locking};
-pub use owner::{check_standby, is_outbox_of, other_outbox};
+pub use owner::{check_standby, other_outbox, rightful_outbox};
 use steps::Steps;
 pub use upkeep::{OverdueWrite, WriteKind};
 

@@ -6,10 +6,10 @@ use rusqlite::Connection;
 
 use super::ReaderSettings;
 use super::context::Context;
+use super::earlier_outbox::is_outbox_of;
 use crate::external::application;
 use crate::external::log::{self, Marker};
-use crate::external::store::{CapturedFile, Cursor};
-use outboxd_store::schema;
+use crate::external::store::CapturedFile;
 use outboxd_store::sqlite::connection::FileIdentity;
 use outboxd_store::sqlite::error::{Result, StoreError};
 use outboxd_store::sqlite::guest::Locking;
@@ -17,6 +17,11 @@ use outboxd_store::suggest;
 
 pub(super) fn is_same_file(one: &Path, other: &Path) -> bool {
     one == other || FileIdentity::from_path(one).is_some_and(|file| FileIdentity::from_path(other) == Some(file))
+}
+
+/// Returns whether `application` is the file that was at the path `former`. A copy leaves a file at that path.
+pub(super) fn is_same_or_moved(former: &Path, application: &Path) -> bool {
+    is_same_file(former, application) || application::is_missing_or_empty(former)
 }
 
 /// Returns the marker to write into the log with the id `log`. `former` is the log's current marker.
@@ -42,7 +47,7 @@ pub(super) fn has_moved(settings: &ReaderSettings, marker: &Marker) -> bool {
 }
 
 /// Returns whether the marker's outbox still exists, and captures `application` and not the original of a copy.
-fn is_current(marker: &Marker, application: &Path) -> bool {
+pub(super) fn is_current(marker: &Marker, application: &Path) -> bool {
     marker.outbox.exists() && is_same_file(&marker.application, application)
 }
 
@@ -53,25 +58,16 @@ pub fn other_outbox(application: &Path, own: &Path) -> Result<Option<PathBuf>> {
     Ok(outbox.filter(|outbox| !is_same_file(outbox, own)))
 }
 
-/// Returns whether `outbox` is an outbox that has captured `application`. Neither writes nor locks a file.
-///
-/// # Errors
-/// Fails if `outbox` is a database that cannot be read.
-pub fn is_outbox_of(outbox: &Path, application: &Path) -> Result<bool> {
-    if !outbox.is_file() || application::is_missing_or_empty(outbox) {
-        return Ok(false);
-    }
-    let has_captured = |conn: &Connection| {
-        if schema::stored_sql(conn, "outboxd_meta")?.is_none() {
-            return Ok(false);
-        }
-        let is_paired = CapturedFile::read(conn)?.is_some_and(|file| is_same_file(&file.path, application));
-        Ok(is_paired && Cursor::read(conn)?.position.is_some())
+/// Returns the outbox to which the captured file belongs, if that is not `outbox`, as when `outbox` is a copy of it.
+/// `own` is a connection to `outbox`.
+pub fn rightful_outbox(own: &Connection, outbox: &Path) -> Result<Option<PathBuf>> {
+    let Some(file) = CapturedFile::read(own)? else { return Ok(None) };
+    let Some(former) = file.read_only_outbox else {
+        // An application's file that cannot be read is reported elsewhere.
+        return Ok(other_outbox(&file.path, outbox).unwrap_or_default());
     };
-    match application::read(outbox, Locking::Never, |snapshot| has_captured(snapshot)) {
-        Err(StoreError::NotADatabase { .. }) => Ok(false),
-        result => result,
-    }
+    let is_other = !is_same_file(&former, outbox) && is_outbox_of(&former, &file.path).unwrap_or(true);
+    Ok(is_other.then_some(former))
 }
 
 /// Refuses a log that another outbox is reading, even if this outbox is a copy of the other outbox.
@@ -92,7 +88,9 @@ pub(super) fn check(Context { settings, state, .. }: Context<'_>, marker: &Marke
         return Ok(());
     }
     let remedy = if marker.owner == file.owner {
-        "delete that outbox if it is an old copy of this outbox".into()
+        "give this outbox, which is a copy of that one, its own copy of the application's file with --capture-from or \
+         capture.database. An outbox that is to continue at another path must be moved, not copied"
+            .into()
     } else {
         format!(
             "end its capture with `{}`, or with `{}` if that outbox is gone",

@@ -57,7 +57,9 @@ impl Repair {
             Continuity::Pruned { start, .. } => Some(start),
             Continuity::Missing | Continuity::Broken(_) => None,
         };
-        let is_foreign = |marker: &Marker| marker.owner != state.file.owner && marker.application == state.file.path;
+        let is_foreign = |marker: &Marker| {
+            marker.owner != state.file.owner && owner::is_same_or_moved(&marker.application, &state.file.path)
+        };
         let circumstances = Circumstances {
             declarations: &settings.declarations,
             position: resume_position.unwrap_or_else(|| Position::start(random())),

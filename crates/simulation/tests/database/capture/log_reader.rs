@@ -176,6 +176,7 @@ fn copy_of_the_outbox_is_refused_until_the_original_is_gone_and_then_guards_the_
     let mut file = Kind::External.captured(TABLE, &of("t"));
     let copy = file.other_daemon("moved.db", true);
     assert!(refusal(&copy).contains("outboxd.db, and there can be only one"));
+    assert!(!refusal(&copy).contains("delete"));
 
     file.run("INSERT INTO t VALUES (1, 1); UPDATE t SET a = 2");
     let original = file.daemon.replace(copy).unwrap().settings.outbox;

@@ -52,12 +52,14 @@ impl ExternalCaptures {
     pub const NOT_BEGUN: &str = "the capture of the newly declared tables has not begun, and rows that are written until \
                                  then get no events";
 
-    /// Says what to do about [`Self::has_not_begun`].
-    pub fn not_begun_remedy() -> String {
-        format!(
-            "if the application has locked its file, close the application once; afterwards, run `{}`",
-            suggest!(CaptureBackfill, "--missed")
-        )
+    /// Says what to do about [`Self::has_not_begun`]. `has_error` is true if the reader reports why it cannot capture.
+    pub fn not_begun_remedy(has_error: bool) -> String {
+        let first = if has_error {
+            "correct the error that stops the capture"
+        } else {
+            "if the application has locked its file, close the application once"
+        };
+        format!("{first}; afterwards, run `{}`", suggest!(CaptureBackfill, "--missed"))
     }
 
     /// Returns, for example, "3 tables and 1 query".
