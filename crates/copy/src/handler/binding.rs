@@ -130,6 +130,7 @@ pub(super) fn dismiss(tx: &Transaction<'_>, source: &str) -> Result<Vec<String>>
 /// Makes a table that takes its source's events ask for a resync, if it has left out some of them.
 ///
 /// With `alters`, the events of any reported source count, because that may be a former name of the same database.
+/// It may also be a stranger, so its report stays.
 pub(super) fn adopt(tx: &Transaction<'_>, copy: &CopiedTable, alters: bool) -> Result<()> {
     let sources = if alters { LEFT_OUT.list(tx)? } else { vec![copy.source.clone()] };
     for source in sources {
@@ -141,6 +142,9 @@ pub(super) fn adopt(tx: &Transaction<'_>, copy: &CopiedTable, alters: bool) -> R
             continue;
         }
         copy.set_divergence(tx, &Divergence::MissedEvents)?;
+        if !is_adopted {
+            continue;
+        }
         known.tables.retain(|table| !table.eq_ignore_ascii_case(&copy.table));
         known.is_dismissed = false;
         if known.tables.is_empty() { key.delete(tx) } else { key.set(tx, &known) }?;

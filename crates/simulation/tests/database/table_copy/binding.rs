@@ -111,6 +111,17 @@ fn source_with_a_new_outbox_stops_visibly_until_it_is_adopted() {
 }
 
 #[test]
+fn adoption_keeps_the_report_of_another_source() {
+    let mut site = Deployment::new(Kind::Inline, TABLE, ROWS);
+    site.stream.extend(vandalism("staging"));
+    site.identity.source = "new".into();
+    site.change("DELETE FROM t WHERE id = 1");
+    site.init(true);
+    site.resync();
+    assert_eq!((site.difference(), site.copy.status().conflicts), (None, left_out("staging").into()));
+}
+
+#[test]
 fn adoption_replaces_a_source_that_has_sent_nothing_and_asks_for_the_events_that_were_left_out() {
     let mut site = without_events("old", true);
     site.identity.source = "new".into();
