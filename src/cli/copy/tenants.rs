@@ -40,6 +40,9 @@ struct LeftBehind {
     name: String,
     /// The tenant that has its source now.
     renamed_to: Option<String>,
+    /// Its source, if the copy knows exactly one. Unlike the name, it cannot pass to a new tenant.
+    #[serde(skip)]
+    source: Option<String>,
 }
 
 pub(super) fn compare(
@@ -70,8 +73,9 @@ pub(super) fn compare(
     for name in tenants.iter().flat_map(|report| &report.source_name).chain(failed.iter().map(|(name, _)| name)) {
         others.remove(name);
     }
-    // A source that is no tenant has its own id as its name.
-    let (strangers, gone): (Vec<_>, Vec<_>) = others.into_iter().partition(|(name, sources)| sources.contains(name));
+    // A source that is no tenant has its own id as its name. So has a tenant whose name another one has taken.
+    let (strangers, gone): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(|(name, sources)| sources.contains(name) && !names.contains_key(name));
     let strangers = Vec::from_iter(strangers.into_iter().map(|(name, _)| name));
     if !strangers.is_empty() {
         not_compared.insert(Omission::OtherSources { names: strangers });
@@ -79,6 +83,7 @@ pub(super) fn compare(
     let left_behind = Vec::from_iter(gone.into_iter().map(|(name, sources)| LeftBehind {
         name,
         renamed_to: sources.iter().find_map(|source| names.get(source)).cloned(),
+        source: sources.first().filter(|first| sources.iter().all(|source| source == *first)).cloned(),
     }));
     let unreadable =
         Vec::from_iter(failed.into_iter().map(|(name, error)| UnreadableTenant { name, error: error.message }));
@@ -97,9 +102,12 @@ impl Report for TenantsReport {
             let names = Vec::from_iter(others.iter().flat_map(|report| &report.source_name));
             out.line(format!("the copy also differs for {}; --json has the details", abridged(&names)));
         }
-        out.lines(self.left_behind.iter().map(|LeftBehind { name, renamed_to }| match renamed_to {
+        out.lines(self.left_behind.iter().map(|LeftBehind { name, renamed_to, source }| match renamed_to {
             Some(to) => format!("{name} was renamed to {to}; to move its rows, run `{}`", suggest!(CopyMove, name, to)),
-            None => format!("{name} has rows but no file; to remove them, run `{}`", suggest!(CopyRemove, name)),
+            None => {
+                let remove = suggest!(CopyRemove, source.as_ref().unwrap_or(name));
+                format!("{name} has rows but no file; to remove them, run `{remove}`")
+            }
         }));
         out.lines(
             self.unreadable

@@ -23,7 +23,9 @@ use outboxd_copy::resync;
 use outboxd_core::maintenance::direct;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
+use outboxd_tenants::identity;
 use outboxd_tenants::removal::{TenantFiles, Undelivered};
+use outboxd_tenants::types::Ownership;
 
 /// How long the daemon may go without delivering one of the tenant's events.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,6 +70,7 @@ pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs) -> Result<Te
     };
     let has_captures =
         context.uses_nats() && direct::read(context.database(), resync::tables).is_ok_and(|tables| !tables.is_empty());
+    let mut copied_source = None;
     if !args.change.dry_run {
         confirm(args, &listed)?;
         if !args.force {
@@ -76,12 +79,21 @@ pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs) -> Result<Te
             wait_for_close(&context);
             lost = Undelivered::default();
         }
+        // A new tenant gets its source only when a daemon first serves it.
+        copied_source = own_source(context.database(), name).filter(|_| has_captures);
         let _lock = ExclusiveLock::acquire(context.database())?;
         files.remove(args.force)?;
     }
     let [files, kept] = [listed, kept].map(|paths| paths.iter().map(|path| path.display().to_string()).collect());
     let Undelivered { pending, failed } = lost;
-    Ok(TenantRemoved { name: name.into(), files, kept, pending, failed, removed: !args.change.dry_run, has_captures })
+    Ok(TenantRemoved { name: name.into(), files, kept, pending, failed, removed: !args.change.dry_run, copied_source })
+}
+
+/// Returns the tenant's source, unless its file is damaged or may have the source of another tenant, as a duplicate has.
+fn own_source(path: &Path, name: &str) -> Option<String> {
+    let ownership = direct::read(path, |conn| identity::ownership(conn, name)).ok()?;
+    let source = direct::read(path, |conn| identity::source(conn)).ok()?;
+    (ownership == Ownership::Own).then_some(source)
 }
 
 fn confirm(args: &RemoveArgs, files: &[PathBuf]) -> Result<(), CliError> {
@@ -173,9 +185,9 @@ pub(in crate::cli) struct TenantRemoved {
     failed: u64,
     /// False for a dry run.
     removed: bool,
-    /// Its tables were published to a stream.
+    /// Its source, if its tables were published to a stream. Unlike the name, it cannot pass to a new tenant.
     #[serde(skip)]
-    has_captures: bool,
+    copied_source: Option<String>,
 }
 
 impl Report for TenantRemoved {
@@ -184,8 +196,8 @@ impl Report for TenantRemoved {
         let action = if *removed { "removed" } else { "would remove" };
         out.lines(files.iter().map(|file| format!("{action}: {file}")));
         out.lines(kept.iter().map(|file| format!("kept: {file}")));
-        if self.has_captures && *removed {
-            let remove = suggest!(CopyRemove, &self.name).render(&Target::default());
+        if let Some(source) = &self.copied_source {
+            let remove = suggest!(CopyRemove, source).render(&Target::default());
             out.line(format!("a merged copy keeps the tenant's rows until you run `{remove}` on the copy"));
         }
         if pending + failed > 0 {

@@ -34,11 +34,16 @@ fn rows_of_former_tenants_are_reported_and_stay_until_a_command_removes_them() {
     hub.start().expect("up");
     await_comparison(&hub, PATTERN, "the copy is equal: 6 rows of 3 tenants");
 
-    for tenant in ["acme", "bolt"] {
+    let [remove_acme, remove_bolt] = ["acme", "bolt"].map(|tenant| {
         let output = run_args(&source, &["tenants", "remove", tenant, "--yes"]);
-        assert!(output.contains(&format!("until you run `outboxd copy remove {tenant}` on the copy")), "{output}");
-    }
+        let (_, advice) = output.split_once("until you run `outboxd ").expect("advice");
+        advice.split_once('`').expect("a command").0.to_owned()
+    });
     source.stop(s(30)).expect("stopped");
+    let duplicate = source.dir().join("tenants/twin.db");
+    write(&source, "core", &format!("VACUUM INTO '{}'", duplicate.display()));
+    let output = run(&source, "tenants remove twin --yes --force");
+    assert!(!output.contains("copy remove"), "that would remove the rows of core: {output}");
     let [from, to] = ["core", "corp"].map(|tenant| source.dir().join(format!("tenants/{tenant}.db")));
     Connection::open(&from).and_then(|conn| conn.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")).expect("emptied");
     std::fs::rename(from, to).expect("renamed");
@@ -51,16 +56,18 @@ fn rows_of_former_tenants_are_reported_and_stay_until_a_command_removes_them() {
     let status = await_status(&hub, "two conflicts", s(30), has_both);
     assert!(has_problem(&status, "copy_sources_mixed"));
     DoctorReport::run(&hub).assert_finding("copied tables", "warn", "not kept apart", "outboxd copy move core corp");
-    let report =
-        await_comparison(&hub, PATTERN, "bolt has rows but no file; to remove them, run `outboxd copy remove bolt");
+    let advice = format!("bolt has rows but no file; to remove them, run `outboxd {remove_bolt}");
+    let report = await_comparison(&hub, PATTERN, &advice);
     assert!(report.contains("core was renamed to corp"), "{report}");
     let inherited = "SELECT count(*) FROM t WHERE tenant = 'acme' AND v <> 'new'";
     assert_eq!(open(&hub).query_row(inherited, [], |row| row.get::<_, i64>(0)), Ok(0));
 
     assert_eq!(run(&hub, "copy remove bolt --dry-run"), "t: would remove 2 rows\n");
-    assert_eq!(run(&hub, "copy remove bolt"), "t: removed 2 rows\n");
+    assert_eq!(run(&hub, &remove_bolt), "t: removed 2 rows\n");
     assert_eq!(run(&hub, "copy move core corp"), "t: moved 1 row, removed 1 row\n");
-    run_args(&hub, &["copy", "remove", status["copy"]["conflicts"][0]["earlier"].as_str().expect("a source")]);
+    // The advice is followed after a new tenant has taken the name, and then once more.
+    assert_eq!(run(&hub, &remove_acme), "t: removed 2 rows\n");
+    assert!(hub.cli(&Vec::from_iter(remove_acme.split(' '))).expect("it ran").stderr.contains("has no source"));
     await_comparison(&hub, PATTERN, "the copy is equal: 3 rows of 2 tenants");
     assert!(hub.cli(&["copy", "remove", "acmee"]).expect("it ran").stderr.contains("did you mean"));
 

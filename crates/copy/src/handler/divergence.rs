@@ -53,6 +53,8 @@ pub enum Divergence {
     SourceGap,
     /// `copy init`, `copy move` or `copy remove` may have left rows or values out.
     Altered,
+    /// The source is still in use, although `copy remove` has deleted its rows.
+    RemovedRows,
     ResyncWithoutStart,
     ResyncUnfinished,
     ResyncOvertaken,
@@ -141,6 +143,7 @@ impl fmt::Display for Divergence {
                 "the source's capture has missed changes, and the backfill that followed does not send deletions",
             ),
             Self::Altered => f.write_str("the table was recreated or altered, or a source was moved or removed"),
+            Self::RemovedRows => f.write_str("`copy remove` has deleted rows of a source that is still in use"),
             Self::ResyncWithoutStart => f.write_str(
                 "a resync arrived without its start event; inbox.filter_subjects must include the aggregate type \
                  outboxd_resync",

@@ -45,6 +45,31 @@ fn holders(conn: &Connection, source: &str, name: &str) -> Result<Vec<CopiedTabl
     CopiedTable::select(conn, CONDITION, [source, name])
 }
 
+/// Returns the sources that have rows under a name. There are none if the name is itself a source.
+pub(super) fn current_sources(conn: &Connection, name: &str) -> Result<Vec<String>> {
+    const SQL: &str = "SELECT DISTINCT source FROM outboxd_copy_tables WHERE label = ?1 AND has_events
+        AND NOT EXISTS (SELECT 1 FROM outboxd_copy_tables WHERE source = ?1) ORDER BY source";
+    conn.fetch_all(SQL, [name], |row| row.get(0)).step(READ)
+}
+
+/// Returns the sources that have lost a name, and are still set aside.
+pub(super) fn earlier_sources(conn: &Connection, name: &str) -> Result<Vec<String>> {
+    let mut sources = Vec::new();
+    for source in COPY_SET_ASIDE.list(conn)? {
+        if COPY_SET_ASIDE.of(&source).get(conn)?.as_deref() == Some(name) {
+            sources.push(source);
+        }
+    }
+    Ok(sources)
+}
+
+/// Returns the names under which a source is recorded, and no other source has written rows.
+pub(super) fn undisputed_names(conn: &Connection, source: &str) -> Result<Vec<String>> {
+    const SQL: &str = "SELECT DISTINCT label FROM outboxd_copy_tables WHERE source = ?1 AND label <> ''
+        AND label NOT IN (SELECT label FROM outboxd_copy_tables WHERE source <> ?1 AND has_events)";
+    conn.fetch_all(SQL, [source], |row| row.get(0)).step(READ)
+}
+
 /// Returns whether tables have rows, all of which were written after `at`.
 fn has_only_later_rows(conn: &Connection, copies: &[CopiedTable], at: Millis) -> Result<bool> {
     const SQL: &str = "SELECT 1 FROM outboxd_copy_rows WHERE copy = ?1 AND at <= ?2";

@@ -1,6 +1,6 @@
 //! `copy remove` and `copy move`, which act on the rows of one source.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::Transaction;
 use serde::Serialize;
@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::binding;
 use super::divergence::Divergence;
 use super::hidden;
+use super::names;
 use super::scan::KeyScan;
 use super::state::{self, CopiedTable, OWN_CHANGES, Origin, READ, WRITE};
 use super::target::TargetTable;
@@ -47,7 +48,11 @@ impl Partition {
         const FIRST: &str = "id IN (SELECT min(id) FROM outboxd_copy_tables WHERE source_column IS NOT NULL
             GROUP BY table_name) OR source = ?1 OR label = ?1";
         let mut found = BTreeMap::new();
+        let own_names = names::undisputed_names(tx, name)?;
         for copy in CopiedTable::select(tx, FIRST, [name])? {
+            for label in own_names.iter().filter(|_| copy.source_column.is_some()) {
+                found.entry((copy.table.to_ascii_lowercase(), label.clone())).or_insert_with(|| copy.clone());
+            }
             let label = if copy.source == name { copy.label.clone() } else { name.to_owned() };
             found.insert((copy.table.to_ascii_lowercase(), label), copy);
         }
@@ -122,10 +127,9 @@ fn is_known(tx: &Transaction<'_>, copies: &[CopiedTable], key: &RowKey) -> Resul
 fn for_each_partition(
     tx: &Transaction<'_>,
     name: &str,
-    change: impl Fn(&Partition) -> std::result::Result<Option<SourceRows>, HandlerError>,
+    mut change: impl FnMut(&Partition) -> std::result::Result<Option<SourceRows>, HandlerError>,
 ) -> Result<Vec<SourceRows>> {
     const NAMES: &str = "SELECT DISTINCT iif(label = '', source, label) FROM outboxd_copy_tables";
-    state::create_tables(tx)?;
     let enforcement = EnforcementGuard::new(tx);
     enforcement.set(Enforcement { foreign_keys: false, triggers: false })?;
     let mut changed = Vec::new();
@@ -148,14 +152,34 @@ fn for_each_partition(
     Ok(changed)
 }
 
+/// Refuses a tenant's name that can mean the rows of several databases, which are the `current` and `earlier` sources.
+fn require_one_source(name: &str, current: &[String], earlier: &[String]) -> Result<()> {
+    let earlier = earlier.iter().filter(|source| !current.contains(source));
+    let current = current.iter().map(|source| format!("{source} (its rows have the name now)"));
+    let sources = Vec::from_iter(earlier.map(|source| format!("{source} (an earlier database)")).chain(current));
+    if sources.len() < 2 {
+        return Ok(());
+    }
+    let sources = sources.join(", ");
+    Err(StoreError::Refused(format!(
+        "several databases have had the name {name}, so nothing was changed; instead of the name, pass the source of \
+         the one that you mean: {sources}"
+    )))
+}
+
 /// Removes the rows that only this source has written, and forgets the source. If its events are left out, that
-/// is no longer reported.
+/// is no longer reported. If it sends again, the copy asks for a resync.
 ///
 /// # Errors
-/// [`StoreError::NotFound`] if the copy does not know it.
+/// [`StoreError::NotFound`] if the copy does not know it, and [`StoreError::Refused`] if the name is ambiguous.
 pub fn remove(tx: &Transaction<'_>, name: &str) -> Result<Vec<SourceRows>> {
+    state::create_tables(tx)?;
+    require_one_source(name, &names::current_sources(tx, name)?, &names::earlier_sources(tx, name)?)?;
+    let mut removed_sources = BTreeSet::new();
     let mut changed = for_each_partition(tx, name, |partition| {
         let mut rows = partition.dissolve(tx, None)?;
+        let writers = partition.chosen.iter().filter(|copy| rows.removed > 0 && copy.aggregate_type != OWN_CHANGES);
+        removed_sources.extend(writers.map(|copy| copy.source.clone()));
         if partition.chosen.iter().any(|copy| copy.has_events) {
             for other in partition.others.iter().filter(|other| other.aggregate_type != OWN_CHANGES) {
                 other.set_divergence(tx, &Divergence::Altered)?;
@@ -164,6 +188,9 @@ pub fn remove(tx: &Transaction<'_>, name: &str) -> Result<Vec<SourceRows>> {
         }
         Ok(Some(rows))
     })?;
+    for source in &removed_sources {
+        state::record_removal(tx, source)?;
+    }
     for table in binding::dismiss(tx, name)? {
         if !changed.iter().any(|rows| rows.table.eq_ignore_ascii_case(&table)) {
             changed.push(SourceRows { table, ..SourceRows::default() });
@@ -175,8 +202,11 @@ pub fn remove(tx: &Transaction<'_>, name: &str) -> Result<Vec<SourceRows>> {
 /// Gives the rows of a source another value in the source column. Where that has the same row already, it is kept.
 ///
 /// # Errors
-/// [`StoreError::NotFound`] if the copy does not know the source, and [`StoreError::Refused`] if `to` is another one.
+/// [`StoreError::NotFound`] if the copy does not know the source, and [`StoreError::Refused`] if `from` is ambiguous or
+/// `to` is another source.
 pub fn relabel(tx: &Transaction<'_>, from: &str, to: &str) -> Result<Vec<SourceRows>> {
+    state::create_tables(tx)?;
+    require_one_source(from, &names::current_sources(tx, from)?, &[])?;
     for_each_partition(tx, from, |partition| move_rows(tx, partition, to))
 }
 

@@ -270,7 +270,10 @@ impl CopiedTable {
             WHERE id = ?1 AND NOT is_recent";
         const ALL_SETTLED: &str = "DELETE FROM outboxd_meta WHERE key = ?1
             AND NOT EXISTS (SELECT 1 FROM outboxd_copy_tables WHERE has_events AND divergence = outboxd_meta.value)";
+        const SOURCE_SETTLED: &str = "DELETE FROM outboxd_meta WHERE key = ?1
+            AND NOT EXISTS (SELECT 1 FROM outboxd_copy_tables WHERE source = ?2 AND divergence = outboxd_meta.value)";
         tx.execute_cached(SQL, (self.id, confirmed_at)).step(WRITE)?;
+        tx.execute_cached(SOURCE_SETTLED, [removal_key(&self.source).name(), &self.source]).step(WRITE)?;
         tx.execute_cached(ALL_SETTLED, [meta::COPY_MISSED.name()]).step(WRITE).map(drop)
     }
 
@@ -367,13 +370,29 @@ fn discard_key(source: &str, aggregate_type: &str) -> Key<Json<Divergence>> {
     meta::COPY_DISCARDED.typed().of(format_args!("{source}\n{aggregate_type}"))
 }
 
+/// Records that rows of a source were removed, so that its tables ask for a resync if it is still in use.
+pub(super) fn record_removal(tx: &Transaction<'_>, source: &str) -> Result<()> {
+    for remaining in CopiedTable::select(tx, "source = ?1 AND has_events AND divergence IS NULL", [source])? {
+        remaining.set_divergence(tx, &Divergence::RemovedRows)?;
+    }
+    removal_key(source).set(tx, &Divergence::RemovedRows)
+}
+
+/// The key has no aggregate type, because it applies to every table of the source.
+fn removal_key(source: &str) -> Key<Json<Divergence>> {
+    discard_key(source, "")
+}
+
 /// Gives a table that has had no event yet the losses that were recorded before the copy knew of it.
 pub(super) fn inherit_loss(tx: &Transaction<'_>, origin: Origin<'_>) -> Result<()> {
     const SQL: &str =
-        "UPDATE outboxd_copy_tables SET divergence = (SELECT value FROM outboxd_meta WHERE key IN (?5, ?6))
+        "UPDATE outboxd_copy_tables SET divergence = (SELECT value FROM outboxd_meta WHERE key IN (?5, ?6, ?7))
         WHERE table_name = ?1 AND label = ?2 AND source = ?3 AND aggregate_type = ?4 AND divergence IS NULL";
     let [table, label, source, aggregate_type] = origin.params();
     let key = discard_key(source, aggregate_type);
-    tx.execute_cached(SQL, [table, label, source, aggregate_type, meta::COPY_MISSED.name(), key.name()]).step(WRITE)?;
+    let removal = removal_key(source);
+    let missed = meta::COPY_MISSED;
+    let values = (table, label, source, aggregate_type, missed.name(), key.name(), removal.name());
+    tx.execute_cached(SQL, values).step(WRITE)?;
     key.delete(tx)
 }

@@ -187,10 +187,11 @@ impl fmt::Display for SourceConflict {
             }
             Self::Reused { name, earlier } => write!(
                 f,
-                "{name} is a new database, and the copy still has the rows of an earlier database with that name; \
-                 remove the old rows with `{}`. If the earlier database was renamed, run `{}` instead",
-                suggest!(CopyRemove, earlier),
-                suggest!(CopyMove, earlier, "NAME")
+                "another database has taken the name {name}, and the copy still has the rows of the earlier one. If the \
+                 earlier database has another name now, which `copy compare` shows, run `{}`. Only if it no longer \
+                 exists, run `{}`",
+                suggest!(CopyMove, earlier, "NAME"),
+                suggest!(CopyRemove, earlier)
             ),
             Self::Renamed { from, to } => {
                 write!(
@@ -266,7 +267,9 @@ impl CopyStatus {
         if tables.is_empty() {
             return Ok(None);
         }
-        let conflicts = [SourceConflict::all_left_out(conn)?, sources.set_aside(conn)?, sources.conflicts()].concat();
+        // These come last, because they may need a name that a renamed source has to free first.
+        let set_aside = sources.set_aside(conn)?;
+        let conflicts = [SourceConflict::all_left_out(conn)?, sources.conflicts(), set_aside].concat();
         Ok(Some(Self { tables, conflicts }))
     }
 

@@ -74,6 +74,68 @@ fn tenant_with_the_name_of_an_earlier_one_is_reported_and_keeps_its_own_rows() {
 }
 
 #[test]
+fn name_that_two_tenants_have_had_does_not_say_which_rows_to_remove() {
+    let mut hub = hub();
+    hub.apply(&of_tenant("acme", source("old").change("INSERT INTO t VALUES (1, 'old')")));
+    hub.apply(&of_tenant("acme", source("new").change("INSERT INTO t VALUES (1, 'new')")));
+    let refusal = hub.site.write(|tx| Ok(sources::remove(tx, "acme").unwrap_err().to_string()));
+    assert!(refusal.contains("old (an earlier database)"), "{refusal}");
+    assert_eq!(rows(&hub), ["acme 1 new", "old 1 old"]);
+}
+
+#[test]
+fn removal_by_source_includes_rows_that_are_older_than_the_record_of_events() {
+    let mut hub = hub();
+    hub.site.run("CREATE TABLE u (tenant TEXT, id INTEGER, PRIMARY KEY (tenant, id))");
+    let mut other = Site::captured("CREATE TABLE u (id INTEGER PRIMARY KEY)");
+    hub.apply(&of_tenant("bolt", other.change("INSERT INTO u VALUES (1)")));
+    hub.site.run("INSERT INTO u VALUES ('acme', 1)");
+    hub.apply(&of_tenant("acme", source("old").change("INSERT INTO t VALUES (1, 'old')")));
+    hub.site.write(|tx| sources::remove(tx, "old"));
+    assert_eq!(hub.site.texts("SELECT tenant FROM t UNION ALL SELECT tenant FROM u"), ["bolt"]);
+}
+
+#[test]
+fn source_that_sends_after_its_removal_is_reported_until_a_resync() {
+    let target = TableTarget { source_column: Some("tenant".into()), ..TableTarget::default() };
+    let mut site = Deployment::without_copy(Kind::Inline, TABLE, target);
+    site.options.source_column = Some("tenant".into());
+    site.init(false);
+    site.change("INSERT INTO t VALUES (1, 'a')");
+    site.copy.site.write(|tx| sources::remove(tx, "test"));
+    site.change("INSERT INTO t VALUES (2, 'b')");
+    site.copy.assert_divergence("still in use");
+    site.resync();
+    assert_eq!((rows(&site.copy).len(), site.copy.divergences()), (2, vec![]));
+    assert_eq!(site.copy.site.texts("SELECT key FROM outboxd_meta WHERE key LIKE 'copy discarded%'"), [""; 0]);
+}
+
+#[test]
+fn new_tenant_with_the_name_of_a_removed_one_needs_no_resync() {
+    let mut hub = hub();
+    hub.apply(&of_tenant("acme", source("old").change("INSERT INTO t VALUES (1, 'old')")));
+    hub.site.write(|tx| sources::remove(tx, "acme"));
+    hub.apply(&of_tenant("acme", source("new").change("INSERT INTO t VALUES (1, 'new')")));
+    assert_eq!((hub.status().conflicts, hub.divergences()), (vec![], vec![]));
+}
+
+#[test]
+fn swap_that_only_one_tenant_has_revealed_is_repaired_by_the_first_command_of_each_report() {
+    let mut hub = hub();
+    let mut two = source("two");
+    hub.apply(&of_tenant("y", source("one").change("INSERT INTO t VALUES (1, 'one'), (2, 'one')")));
+    hub.apply(&of_tenant("z", two.change("INSERT INTO t VALUES (1, 'two'), (2, 'two')")));
+    hub.apply(&of_tenant("y", two.change("UPDATE t SET v = v WHERE id = 1")));
+    for (command, from, to) in [("copy move z y", "z", "y"), ("copy move one NAME", "one", "z")] {
+        let report = hub.status().conflicts[0].to_string();
+        assert!(report.split("`outboxd ").nth(1).unwrap().starts_with(command), "{report}");
+        hub.site.write(|tx| sources::relabel(tx, from, to));
+    }
+    assert_eq!(rows(&hub), ["y 1 two", "y 2 two", "z 1 one", "z 2 one"]);
+    assert_eq!((hub.status().conflicts, hub.divergences()), (vec![], vec![]));
+}
+
+#[test]
 fn new_tenant_inherits_no_rows_in_a_table_that_it_has_not_written() {
     let mut hub = hub();
     hub.site.run("CREATE TABLE u (tenant TEXT, id INTEGER, PRIMARY KEY (tenant, id))");

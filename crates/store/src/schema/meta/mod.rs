@@ -241,7 +241,7 @@ keys! {
     /// table that has had no other yet.
     pub COPY_MISSED: Key<Json> = "copy missed";
     /// By source, a newline and the aggregate type: the divergence from a discarded event, until the copy gets its
-    /// table.
+    /// table. Without an aggregate type: the divergence of a source whose rows were removed, until its resync.
     pub COPY_DISCARDED: Family<Json> = "copy discarded ";
     /// By source: the tables that have left out its events, because they copy another source.
     pub COPY_LEFT_OUT: Family<Json> = "copy left out ";
