@@ -70,6 +70,7 @@ impl Daemon {
             Exit::Failure
         };
         let code = self.wait_for_drain(drain).await;
+        self.database.captures.monitors.stop().await;
         self.stop_serving(code).await;
         if code == Exit::Ok {
             let _ = tokio::time::timeout(2 * BASELINE_BUDGET, baseline::catch_up(&store, BASELINE_BUDGET)).await;

@@ -248,7 +248,7 @@ fn command_can_move_the_database_away() {
 
 /// Gives a baseline the format of the releases that kept it only during a maintenance, and without the source.
 const EARLIER_BASELINE: &str = r#"DROP TABLE deleted; DROP TABLE owed; DROP TABLE erased; PRAGMA user_version = 0;
-    ALTER TABLE known DROP seq; ALTER TABLE known DROP pass; ALTER TABLE known DROP is_inbound;
+    ALTER TABLE known DROP seq; ALTER TABLE known DROP pass; ALTER TABLE known DROP inbound;
     UPDATE header SET json = json_object('schema_changes', 1, 'last_seq', json ->> 'last_seq', 'last_event',
         json ->> 'last_event', 'captures', json('[{"table": "orders", "aggregate_type": "orders", "image": "after",
         "key": ["id"], "was_missed": false, "had_pending_events": false}]'))"#;

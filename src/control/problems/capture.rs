@@ -26,7 +26,7 @@ pub(super) fn changes_uncaptured(problems: &DatabaseProblems, missed: &[String])
 
 pub(super) fn changes_missed(tables: &[String]) -> Description {
     let cause = format!("changes to {} may have no event", abridged(tables));
-    let fix = format!("run `{}`", suggest!(CaptureBackfill, "--missed"));
+    let fix = format!("run `{}`, which sends no deletions", suggest!(CaptureBackfill, "--missed"));
     Description::with_fix(changes_without_event(tables), &cause, &fix)
 }
 
@@ -157,19 +157,6 @@ pub(super) fn erased_rows_returned(rows: &[String]) -> Description {
          ids have been reused for other data; then run `{}` for each row, and add --related if you used it for the \
          first erasure",
         suggest!(Erase, "--aggregate", "TYPE/ID", "--reason", "TEXT")
-    );
-    Description::with_fix("Erased rows have come back", &cause, &fix)
-}
-
-/// The trigger of an inline capture puts the values of a deleted row into its event.
-pub(super) fn erased_inline_rows_returned(rows: &[String]) -> Description {
-    let cause = format!("{} appeared in the database again, as after a restore, and was not sent", abridged(rows));
-    let fix = format!(
-        "run `{}`, and delete those rows in the application, unless their ids have been reused for other data; then run \
-         `{}` for each row, with --related if you used it for the first erasure, and `{}`",
-        suggest!(Pause),
-        suggest!(Erase, "--aggregate", "TYPE/ID", "--reason", "TEXT"),
-        suggest!(Resume)
     );
     Description::with_fix("Erased rows have come back", &cause, &fix)
 }

@@ -147,7 +147,7 @@ catalog! {
     // A restore has taken back changes to captured tables that webhooks may have received.
     ReceiversAhead: "receivers_ahead", Capture, WARN, Check::new("receivers", Warn), None;
     // Captured tables have rows again that were deleted and erased.
-    ErasedRowsReturned: "erased_rows_returned", Capture, WARN, Check::new("erased rows", Warn), None;
+    ErasedRowsReturned: "erased_rows_returned", Capture, WARN, Check::new("erased rows", Warn), Some(Warning);
     // A restore has taken back changes to captured tables that the stream has.
     ResyncDue: "resync_due", Capture, WARN, Check::new("copies", Warn), Some(Warning);
 

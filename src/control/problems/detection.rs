@@ -292,7 +292,7 @@ fn find_in_captures<'a>(facts: &'a Facts<'a>, found: &mut Found<'a>) {
     if !describes_missed {
         found.add_if(ChangesMissed, any(missed), capture::changes_missed);
     }
-    found.add_if(ErasedRowsReturned, any(facts.erased_rows), capture::erased_inline_rows_returned);
+    found.add_if(ErasedRowsReturned, any(facts.erased_rows), capture::erased_rows_returned);
     let log = facts.status.and_then(|status| status.capture.log.as_ref());
     if let Some(log) = log {
         find_in_capture_log(log, found);

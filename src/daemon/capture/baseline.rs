@@ -104,7 +104,8 @@ impl BaselineWorker {
         // Other tasks report a database that cannot be read, and outboxd's tables if they were dropped.
         let Ok(Some(inputs)) = self.read(BaselineInputs::read).await else { return Ok(Next::Idle) };
         let verify_before = self.verify_before(&inputs);
-        if self.role() == RelayRole::Standby || self.idle_for == Some((inputs, verify_before)) {
+        let is_unchanged = self.idle_for == Some((inputs, verify_before)) && !inputs.has_inbound_changes;
+        if is_unchanged || self.role() == RelayRole::Standby {
             return Ok(Next::Idle);
         }
         self.idle_for = None;

@@ -83,7 +83,7 @@ impl Monitors {
         }
     }
 
-    pub(super) async fn stop(&mut self) {
+    pub(in crate::daemon) async fn stop(&mut self) {
         self.tasks.shutdown().await;
     }
 }

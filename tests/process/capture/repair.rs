@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use outboxd_capture::inline::reconcile::baseline;
 use outboxd_lab::node::Node;
 use outboxd_lab::tenants::{FLAT, Tenants};
 use serde_json::{Value, json};
 
 use super::{World, s};
+use crate::support::webhooks::Site;
 use crate::support::{
     assert_contains, await_eq, await_i64, await_log, await_outbox, await_status, emit_event, execute, has_problem,
     query_i64, run,
@@ -41,7 +43,7 @@ fn await_names(world: &World, expected: &[&str]) {
 }
 
 pub(super) fn await_baseline(database: &std::path::Path) {
-    let path = outboxd_capture::inline::reconcile::baseline::path(database);
+    let path = baseline::path(database);
     await_eq("the baseline", true, s(60), || path.metadata().is_ok_and(|file| file.len() > 0));
 }
 
@@ -88,13 +90,11 @@ fn restore_returns_the_readers_to_the_backup_without_the_erased_rows() {
         assert_eq!(status["capture"]["erased_rows_returned"], json!(["people/3"]));
         assert!(!has_problem(&status, "resync_due"), "{status}");
 
-        run(&node, "pause");
         execute(&node, "DELETE FROM people WHERE id = 3");
-        run(&node, "erase --aggregate people/3 --reason request --yes");
-        run(&node, "resume");
         await_outbox(&node, "pending", 0..=0, s(60));
         let messages = world.client().messages("EVENTS").expect("read stream");
         assert!(messages.iter().all(|message| !String::from_utf8_lossy(&message.payload).contains("\"Cy\"")));
+        run(&node, "erase --aggregate people/3 --reason request --yes");
         await_status(&node, "no report", s(60), |status| !has_problem(status, "erased_rows_returned"));
     }
 }
@@ -111,6 +111,42 @@ fn restore_on_another_machine_is_repaired_from_the_stream() {
     std::fs::copy(node.dir().join("backup.db"), other.database()).expect("copy");
     other.set("source", "shop").start().expect("start daemon");
     await_names(&world, &["Ann", "Bob", "Cy"]);
+}
+
+#[test]
+fn erased_row_that_is_deleted_again_before_the_start_is_not_sent() {
+    let world = World::new();
+    let mut node = start_shop(&world);
+    run(&node, "db backup backup.db");
+    execute(&node, "DELETE FROM people WHERE id = 3");
+    await_outbox(&node, "pending", 0..=0, s(60));
+    run(&node, "erase --aggregate people/3 --reason request --yes");
+    node.stop(s(60)).expect("stop daemon");
+    run(&node, "db restore backup.db");
+    execute(&node, "DELETE FROM people WHERE id = 3");
+    node.start().expect("start daemon");
+    await_outbox(&node, "pending", 0..=0, s(60));
+    let messages = world.client().messages("EVENTS").expect("read stream");
+    assert!(messages.iter().all(|message| !String::from_utf8_lossy(&message.payload).contains("\"Cy\"")));
+}
+
+#[test]
+fn restore_is_reported_if_neither_a_baseline_nor_a_stream_shows_what_was_lost() {
+    let (_site, mut node, _receiver) = Site::with_webhook("shop", "crm");
+    node.write_config().expect("write config");
+    execute(&node, &format!("{PEOPLE}; {ROWS}"));
+    run(&node, "capture add people");
+    node.start().expect("start daemon");
+    execute(&node, "UPDATE people SET name = name || '.'");
+    await_outbox(&node, "pending", 0..=0, s(60));
+    run(&node, "db backup backup.db");
+    execute(&node, CHANGES);
+    await_outbox(&node, "pending", 0..=0, s(60));
+    node.stop(s(60)).expect("stop daemon");
+    std::fs::remove_file(baseline::path(&node.database())).expect("remove baseline");
+    std::fs::copy(node.dir().join("backup.db"), node.database()).expect("copy");
+    node.start().expect("start daemon");
+    await_status(&node, "the report", s(60), |status| status["capture"]["missed"] == json!(["people"]));
 }
 
 #[test]
@@ -137,7 +173,7 @@ fn rebuild_of_an_idle_tenant_is_repaired() {
     let tenants = Tenants::configure(&mut node, FLAT).expect("configure tenants");
     node.set("capture.tables", vec!["people"]).start().expect("start daemon");
     let file = tenants.path("acme");
-    execute(&file, &format!("BEGIN IMMEDIATE; {PEOPLE}; {ROWS}; COMMIT"));
+    super::declared::execute(&file, &format!("BEGIN IMMEDIATE; {PEOPLE}; {ROWS}; COMMIT"));
     await_names(&world, &["Ann", "Bob", "Cy"]);
     await_baseline(&file);
     execute(&file, &rebuild(CHANGES));

@@ -89,11 +89,12 @@ fn lost_triggers_are_restored_while_other_tables_keep_changing() {
     const CHURN: &str = "CREATE TABLE staging (x); DROP TABLE staging";
     for has_tenants in [false, true] {
         let scenario = Scenario::start(has_tenants);
+        super::repair::await_baseline(&scenario.file);
         scenario.execute(&format!("DROP TABLE notes; {NOTES} DROP TRIGGER outboxd_guard_insert"));
         scenario.await_count(TRIGGERS, 7, CHURN);
         scenario.await_count("SELECT count(*) FROM sqlite_master WHERE name = 'outboxd_guard_insert'", 1, CHURN);
+        scenario.await_count("SELECT count(*) FROM outbox_events WHERE event_type = 'notes.deleted'", 1, CHURN);
         scenario.assert_captured();
-        scenario.await_report("capture backfill");
     }
 }
 
@@ -181,8 +182,8 @@ fn changes_that_a_newer_trigger_may_have_suppressed_are_sent() {
     let scenario = Scenario::start(false);
     super::repair::await_baseline(&scenario.file);
     scenario.execute(
-        "BEGIN IMMEDIATE; CREATE TRIGGER skip AFTER INSERT ON notes WHEN NEW.body = '' BEGIN SELECT RAISE(IGNORE); END;
-        INSERT INTO notes (body) VALUES (''); COMMIT",
+        "CREATE TRIGGER skip AFTER INSERT ON notes WHEN NEW.body = '' BEGIN SELECT RAISE(IGNORE); END;
+        INSERT INTO notes (body) VALUES ('')",
     );
     scenario.await_count("SELECT count(*) FROM outbox_events WHERE event_type LIKE '%.snapshot'", 1, "");
 }

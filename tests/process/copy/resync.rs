@@ -181,7 +181,7 @@ fn discard_of_a_captured_change_names_the_resync() {
 }
 
 #[test]
-fn source_advises_a_resync_after_a_restore() {
+fn source_advises_a_resync_after_a_restore_without_its_row_hashes() {
     let world = World::new();
     let (mut source, copy) = start(&world, Kind::Inline, 3, None);
     run(&source, "db backup backup.db");
@@ -189,6 +189,7 @@ fn source_advises_a_resync_after_a_restore() {
     await_comparison(&copy, SOURCE, "the copy is equal: 4 rows");
     source.stop(s(30)).expect("stopped");
     run(&source, "db restore backup.db");
+    std::fs::remove_file(source.dir().join("app.db.outboxd.hashes")).expect("removed");
     source.start().expect("up");
     await_status(&source, "the advice", s(30), |status| has_problem(status, "resync_due"));
     DoctorReport::run(&source).assert_finding("copies", "warn", "a restore has undone changes", "outboxd copy resync");
@@ -199,7 +200,7 @@ fn source_advises_a_resync_after_a_restore() {
 }
 
 #[test]
-fn source_advises_a_resync_after_a_restore_although_the_stream_was_purged() {
+fn restore_is_repaired_or_needs_a_resync_although_the_stream_was_purged() {
     for kind in [Kind::Inline, Kind::External] {
         let world = World::new();
         let (mut source, copy) = start(&world, kind, 3, None);
@@ -217,7 +218,12 @@ fn source_advises_a_resync_after_a_restore_although_the_stream_was_purged() {
         let restored = run(&source, "db restore backup.db");
         assert!(restored.contains("the stream no longer has the events"), "{restored}");
         source.start().expect("up");
-        await_status(&source, "the advice", s(30), |status| has_problem(status, "resync_due"));
+        if kind == Kind::Inline {
+            await_comparison(&copy, SOURCE, "the copy is equal: 3 rows");
+        }
+        await_status(&source, "the advice", s(30), |status| {
+            has_problem(status, "resync_due") == (kind == Kind::External)
+        });
     }
 }
 

@@ -11,6 +11,7 @@ use super::audit_log::{ErasureRecord, VERB};
 use super::places::Eraser;
 use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, deletions, outbound, stream};
 use outboxd_capture::external::restore::returned::tombstone;
+use outboxd_capture::inline::reconcile::requests;
 use outboxd_event::text::count;
 use outboxd_store::outbox::audit::{self, AuditEntry};
 use outboxd_store::outbox::{destinations, subjects, versions};
@@ -56,7 +57,7 @@ fn describe(aggregates: &Aggregates) -> String {
     let others = if aggregates.len() > NAMED { ", and others in the audit log" } else { "" };
     format!(
         "repeated the erasure of {} in this file ({names}{others}); if the restore has brought their rows back into \
-         the application's tables, delete those rows again before a resync or a backfill publishes them",
+         the application's tables, delete those rows and erase them again before you start the daemon",
         count(aggregates.len() as u64, "aggregate")
     )
 }
@@ -82,6 +83,7 @@ fn repeat(tx: &Transaction<'_>, replaced: &Connection, erasures: &[AuditEntry]) 
     for aggregate in &aggregates {
         let version = versions::secure(tx, aggregate, 0)?;
         tombstone::carry_over(tx, replaced, aggregate, version)?;
+        requests::report_if_returned(tx, replaced, &AggregateName(aggregate.clone()).to_string(), aggregate)?;
     }
     let inventory = Inventory::read(tx, &aggregates)?;
     let eraser = Eraser::new(tx, true)?;

@@ -2,6 +2,8 @@
 //!
 //! Every publisher and every webhook passes the events that it reads through [`FlaggedEvents::find`], and sends only the
 //! payloads that result. No destination therefore has an event that is changed here, even if a lease covers the event.
+//!
+//! The deletion of an erased row that a restore has brought back is reduced to its key in the same way.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +11,13 @@ use bytes::Bytes;
 use rusqlite::{Connection, Transaction};
 use serde_json::Value;
 
-use super::columns;
+use super::{AggregateName, columns, deletions};
 use outboxd_capture::inline::screen::{self, Screen, SecretColumns};
 use outboxd_capture::secrets::rows::Omitted;
 use outboxd_event::{PendingEvent, Seq};
 use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::outbox::rows::{self, HasEvents};
+use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::triggers;
@@ -40,7 +43,7 @@ impl FlaggedEvents {
         let mut screen = Screen::new(conn);
         let mut flagged = Vec::new();
         for event in output.events() {
-            if judge(conn, &mut screen, event)?.is_some() {
+            if without_erased_values(conn, event)?.is_some() || judge(conn, &mut screen, event)?.is_some() {
                 flagged.push((event.seq, event.event_id.clone()));
             }
         }
@@ -52,10 +55,15 @@ impl FlaggedEvents {
         let mut screen = Screen::new(tx);
         let mut removal = Removal::default();
         let mut edits = Vec::new();
+        let mut reductions = Vec::new();
         let mut labels_by_type = BTreeMap::<_, Vec<String>>::new();
         for (seq, event_id) in &self.0 {
             let event = rows::read_event(tx, *seq)?.filter(|event| event.event_id == *event_id);
             if let Some(event) = &event
+                && let Some(payload) = without_erased_values(tx, event)?
+            {
+                reductions.push((*seq, payload));
+            } else if let Some(event) = &event
                 && let Some(omitted) = judge(tx, &mut screen, event)?
             {
                 labels_by_type.entry(event.key.kind.clone()).or_default().extend(omitted.labels());
@@ -66,6 +74,10 @@ impl FlaggedEvents {
         let edit_all = || {
             for (seq, omitted) in &edits {
                 removal.payloads.insert(*seq, Some(omit(tx, *seq, omitted)?));
+            }
+            for (seq, payload) in &reductions {
+                tx.execute_cached("UPDATE outbox_events SET payload_json = ?2 WHERE seq = ?1", (seq, payload))?;
+                removal.payloads.insert(*seq, Some(payload.clone().into()));
             }
             Ok(())
         };
@@ -91,6 +103,16 @@ impl Removal {
         }
         Fenced::Applied(output)
     }
+}
+
+/// Returns the payload to send if the event deletes an erased row that has come back, and has more than the key.
+fn without_erased_values(conn: &Connection, event: &PendingEvent) -> Result<Option<String>> {
+    let is_deletion = event.event_type.strip_prefix(event.key.kind.as_str()) == Some(".deleted");
+    if !is_deletion || !meta::ERASED_ROW_RETURNED.of(AggregateName(event.key.clone())).exists(conn)? {
+        return Ok(None);
+    }
+    let payload = String::from_utf8_lossy(&event.payload);
+    Ok(deletions::key_only(conn, &payload)?.filter(|reduced| *reduced != payload))
 }
 
 fn judge(conn: &Connection, screen: &mut Screen<'_>, event: &PendingEvent) -> Result<Option<Omitted>> {

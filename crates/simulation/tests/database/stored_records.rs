@@ -12,6 +12,7 @@ use outboxd_capture::external::restore::returned::tombstone::TOMBSTONES;
 use outboxd_capture::external::store::{CURSOR, FILE, verified::VERIFIED};
 use outboxd_capture::external::write::job::STAMP;
 use outboxd_capture::inline::backfill::{cursor_key, missed};
+use outboxd_capture::inline::reconcile::inbound::InboundChanges;
 use outboxd_capture::inline::redefined::DEFINITIONS;
 use outboxd_copy as copy;
 use outboxd_copy::handler::{binding::LEFT_OUT, divergence::Divergence, sweep::SWEEPS};
@@ -51,6 +52,7 @@ backfill-resync t = {"id":"r1","scan":{"id":"r1","end":{"table":"t","rows":2,"sc
 backfill t = [15000,"a"]
 backfill-updated t = []
 missed t = {"from":null,"to":1798714796740}
+baseline inbound t = {"series":7,"old":1,"new":null,"seq":3}
 columns t = {"id":"INTEGER ","dropped":null}
 capture source = {"path":"/srv/app.db","owner":5398913688409693,"declarations":{"tables":["t"],"skip_tables":[],"backfill":false,"options":[],"queries":[{"type":"order","sql":"SELECT 1","key":[],"include":[]}]},"rules":2}
 capture cursor = {"revision":8,"planned":3,"position":{"log":5273625642555832,"seq":2,"fingerprint":-41},"schema":-79,"emitted":{"number":5,"hash":34}}
@@ -114,6 +116,7 @@ fn decode(conn: &Connection, key: &str) -> Result<Value> {
             .map(|gap| serde_json::json!({"from": gap.from, "to": gap.to}))
             .collect::<Value>()[0]
             .clone()),
+        "baseline inbound t" => json(meta::BASELINE_INBOUND.typed::<InboundChanges>().of("t").get(conn)),
         "columns t" => json(DEFINITIONS.of("t").get(conn)),
         "capture source" => json(FILE.get(conn)),
         "capture cursor" => json(CURSOR.get(conn)),

@@ -110,6 +110,9 @@ impl LostTail {
             skip_versions(tx, lost, highest)?;
             renumber(tx, &later_events)?;
             reconcile::advance_assets(tx)?;
+            if meta::BASELINE_RESTORED.exists(tx)? {
+                meta::BASELINE_UNKNOWN_LOSS.set(tx)?;
+            }
             let events = count(lost.unsigned_abs(), "sent event");
             let detail =
                 format!("the lock file shows that the database lacks up to {events}; their versions are skipped");

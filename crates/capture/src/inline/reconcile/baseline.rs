@@ -25,7 +25,7 @@ const FORMAT: i64 = 1;
 ///
 /// | Table | Rows |
 /// |---|---|
-/// | `known` | The rows that receivers have. `key` comes from [`rows::Members::select`], and a NULL `hash` means that the row's content is in doubt. `seq` is that of the row's last event, and `pass` that of the last comparison that has seen the row. `is_inbound` is not 0 if the inbox has written the row since, or has deleted it if `key` is NULL. It has the value of the last record of that. |
+/// | `known` | The rows that receivers have. `key` comes from [`rows::Members::select`], and a NULL `hash` means that the row's content is in doubt. `seq` is that of the row's last event, and `pass` that of the last comparison that has seen the row. `inbound` is not 0 if the inbox has written the row since, or has deleted it if `key` is NULL. It names the series of those changes. |
 /// | `deleted` | The deletions that some destination may not have yet |
 /// | `owed` | The events that a comparison has to write. `key` is as in `known` for a deletion, and the JSON of the key's values for a snapshot. |
 /// | `erased` | See [`super::erased`] |
@@ -34,7 +34,7 @@ const TABLES: &str = "CREATE TABLE IF NOT EXISTS header (json TEXT);
         WITHOUT ROWID;
     ALTER TABLE known ADD COLUMN seq INTEGER NOT NULL DEFAULT 0;
     ALTER TABLE known ADD COLUMN pass INTEGER NOT NULL DEFAULT 0;
-    ALTER TABLE known ADD COLUMN is_inbound INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE known ADD COLUMN inbound INTEGER NOT NULL DEFAULT 0;
     CREATE TABLE deleted (seq INTEGER PRIMARY KEY, capture INTEGER, id TEXT, key TEXT);
     CREATE TABLE owed (capture INTEGER, id TEXT, is_snapshot INTEGER, key TEXT, UNIQUE (capture, id));
     CREATE INDEX owed_order ON owed (capture, is_snapshot);
@@ -172,6 +172,17 @@ impl SavedCapture {
     }
 }
 
+/// A row of the table `known`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct KnownRow {
+    /// False if the inbox has deleted the row.
+    pub(super) exists: bool,
+    pub(super) hash: Option<i64>,
+    pub(super) seq: Seq,
+    pub(super) pass: i64,
+    pub(super) inbound: i64,
+}
+
 pub fn path(database: &Path) -> PathBuf {
     sidecar(database, ".outboxd.hashes")
 }
@@ -243,6 +254,15 @@ impl Baseline {
             header.surveyed = None;
         }
         Ok(Some(Self { file, header, stored_header, database: database.into() }))
+    }
+
+    pub(super) fn known_row(&self, index: i64, id: &OwnedValue) -> Result<Option<KnownRow>> {
+        const SQL: &str = "SELECT key IS NOT NULL, hash, seq, pass, inbound FROM known WHERE capture = ?1 AND id = ?2";
+        let read = |row: &rusqlite::Row<'_>| {
+            let (exists, hash, seq, pass, inbound) = row.try_into()?;
+            Ok(KnownRow { exists, hash, seq, pass, inbound })
+        };
+        Ok(self.file.fetch_optional(SQL, (index, id), read)?)
     }
 
     /// Forgets the rows of a capture, and the capture.

@@ -1,6 +1,6 @@
 //! Reads a table in chunks, and finds the rows that differ from the baseline.
 
-use super::baseline::{Cause, Comparison, Phase};
+use super::baseline::{Cause, Comparison, KnownRow, Phase};
 use super::rows::{RowReader, StoredRow};
 use super::{Result, STEP, Session, erased};
 use crate::common::plan::TriggerPlan;
@@ -11,17 +11,6 @@ use outboxd_store::sqlite::values::as_text;
 
 /// The most erased rows that one comparison reports. It withholds all of them.
 const REPORTED_ROWS: usize = 100;
-
-/// A row of the baseline.
-#[derive(Clone, Copy, Debug)]
-struct KnownRow {
-    /// False if the inbox has deleted the row.
-    exists: bool,
-    hash: Option<i64>,
-    seq: Seq,
-    pass: i64,
-    is_inbound: bool,
-}
 
 /// What one comparison accepts without an event.
 struct Rules {
@@ -52,7 +41,7 @@ impl Rules {
     fn accepts(&self, row: &StoredRow, known: Option<KnownRow>) -> bool {
         let Some(known) = known else { return self.is_first };
         let matches = |hash| self.ignores_hashes || hash == row.hash || Some(hash) == row.former_hash;
-        known.hash.is_some_and(matches) || known.is_inbound && !self.sends_inbound_rows()
+        known.hash.is_some_and(matches) || known.inbound != 0 && !self.sends_inbound_rows()
     }
 }
 
@@ -107,19 +96,12 @@ impl TableComparison<'_> {
     }
 
     fn compare(&self, row: &StoredRow, erased_rows: &mut Vec<String>) -> Result<()> {
-        const KNOWN: &str =
-            "SELECT key IS NOT NULL, hash, seq, pass, is_inbound FROM known WHERE capture = ?1 AND id = ?2";
-        const ACCEPT: &str =
-            "INSERT INTO known (capture, id, key, hash, pass, is_inbound) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+        const ACCEPT: &str = "INSERT INTO known (capture, id, key, hash, pass, inbound) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
             ON CONFLICT DO UPDATE SET key = ?3, hash = ?4, pass = ?5";
         const SEE: &str = "UPDATE known SET pass = ?3 WHERE capture = ?1 AND id = ?2";
         const OWE: &str = "INSERT OR IGNORE INTO owed VALUES (?1, ?2, 1, ?3)";
         let file = &self.session.baseline.file;
-        let read = |found: &rusqlite::Row<'_>| {
-            let (exists, hash, seq, pass, is_inbound) = found.try_into()?;
-            Ok(KnownRow { exists, hash, seq, pass, is_inbound })
-        };
-        let known = file.fetch_optional(KNOWN, (self.index, &row.id), read)?;
+        let known = self.session.baseline.known_row(self.index, &row.id)?;
         // Two keys can have the same id, such as 1 and '1'. The first row counts.
         if known.is_some_and(|known| known.pass == self.pass) {
             return Ok(());
@@ -157,7 +139,7 @@ impl TableComparison<'_> {
         let file = &self.session.baseline.file;
         let values = [self.index, self.pass, began_at];
         if !self.rules.sends_inbound_rows() {
-            file.execute(&format!("DELETE {MISSING} AND is_inbound"), values)?;
+            file.execute(&format!("DELETE {MISSING} AND inbound"), values)?;
         }
         file.execute(&format!("INSERT OR IGNORE INTO owed SELECT capture, id, 0, key {MISSING}"), values)?;
         Ok(())

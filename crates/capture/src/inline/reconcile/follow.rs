@@ -3,14 +3,15 @@
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Row};
 
-use super::baseline::Cause;
+use super::baseline::{Cause, KnownRow};
+use super::inbound::InboundChanges;
 use super::requests::{LostChange, Record};
 use super::rows::{Members, RowReader, StoredRow};
 use super::{Result, STEP, Session, erased};
 use outboxd_event::Seq;
 use outboxd_store::outbox::{generated_source, generation, origin};
 use outboxd_store::schema::captures::delivered_seq;
-use outboxd_store::schema::meta::{self, Family, Integer};
+use outboxd_store::schema::meta::{self, Family};
 use outboxd_store::sqlite::error::{Step, StoreError};
 use outboxd_store::sqlite::sql_value::OwnedValue;
 use outboxd_store::sqlite::statements::CachedStatements;
@@ -123,14 +124,22 @@ impl Session<'_> {
         self.baseline.header.surveyed = None;
         self.baseline.header.captures.iter_mut().flatten().for_each(|saved| saved.require_comparison(Cause::Restore));
         self.applied.extend(Record::read(self.conn, meta::BASELINE_RESTORED.name())?);
+        if let Some(record) = Record::read(self.conn, meta::BASELINE_UNKNOWN_LOSS.name())? {
+            self.baseline
+                .header
+                .captures
+                .iter_mut()
+                .flatten()
+                .for_each(|saved| saved.needs_backfill |= !saved.is_complete);
+            self.applied.push(record);
+        }
         Ok(())
     }
 
     /// Continues after `end`. The hashes stay, because receivers have the lost events. If some destination may not have
     /// an event, its row is in doubt. So is a row that the inbox has changed since.
     fn rewind(&mut self, end: Seq) -> Result<()> {
-        const DOUBT_ROWS: &str =
-            "UPDATE known SET seq = ?1, hash = iif(seq > ?2 OR is_inbound, NULL, hash), is_inbound = 0
+        const DOUBT_ROWS: &str = "UPDATE known SET seq = ?1, hash = iif(seq > ?2 OR inbound, NULL, hash), inbound = 0
             WHERE seq > ?1";
         const DOUBT_DELETIONS: &str = "INSERT OR IGNORE INTO known (capture, id, key, seq)
             SELECT capture, id, key, ?1 FROM deleted WHERE seq > ?1 ORDER BY seq DESC";
@@ -183,7 +192,7 @@ impl Session<'_> {
 
     fn apply_event(&mut self, seq: Seq, event: &Row<'_>, has_owed: bool) -> Result<()> {
         const UPSERT: &str = "INSERT INTO known (capture, id, key, hash, seq) VALUES (?1, ?2, ?3, ?4, ?5)
-            ON CONFLICT DO UPDATE SET key = coalesce(?3, key), hash = ?4, seq = ?5, is_inbound = 0";
+            ON CONFLICT DO UPDATE SET key = coalesce(?3, key), hash = ?4, seq = ?5, inbound = 0";
         const REMEMBER_DELETION: &str = "INSERT OR REPLACE INTO deleted VALUES (?1, ?2, ?3, ?4)";
         let [aggregate_type, event_type] = [1, 3].map(|column| as_text(event.get_ref_unwrap(column)));
         let Some(index) = self.baseline.header.find(&aggregate_type) else { return Ok(()) };
@@ -224,9 +233,9 @@ impl Session<'_> {
         row: &Members<'_>,
         is_deletion: bool,
     ) -> Result<()> {
-        const DELETION: &str = "UPDATE known SET hash = NULL, is_inbound = 0 WHERE capture = ?1 AND id = ?2";
+        const DELETION: &str = "UPDATE known SET hash = NULL, inbound = 0 WHERE capture = ?1 AND id = ?2";
         const WRITE: &str = "INSERT INTO known (capture, id, key) VALUES (?1, ?2, ?3)
-            ON CONFLICT DO UPDATE SET key = coalesce(?3, key), hash = NULL, is_inbound = 0 WHERE hash IS NOT ?4 OR key IS NULL";
+            ON CONFLICT DO UPDATE SET key = coalesce(?3, key), hash = NULL, inbound = 0 WHERE hash IS NOT ?4 OR key IS NULL";
         if is_deletion {
             self.baseline.file.execute_cached(DELETION, (index, id))?;
         } else {
@@ -238,14 +247,19 @@ impl Session<'_> {
     /// Returns the hash for an event that lacks some of its row. Without a gap, any later change has an event too, so
     /// receivers will know the current row.
     fn hash_of_current_row(&mut self, index: i64, aggregate_type: &str, id: &str) -> Result<Option<i64>> {
-        let request = meta::BASELINE_GAP.of(aggregate_type).get(self.conn)?;
-        let has_new_gap = request.is_some() && request != self.baseline.header.capture(index).request;
-        let plan = if has_new_gap { None } else { self.plan(aggregate_type)? };
+        let plan = if self.has_new_gap(index)? { None } else { self.plan(aggregate_type)? };
         let Some(plan) = plan else { return Ok(None) };
         Ok(find_row(&RowReader::new(self.conn, &plan), id)?.map(|row| row.hash))
     }
 
-    fn read_records(&self, family: Family<Integer>, aggregate_type: &str) -> Result<Vec<RowRecord>> {
+    /// Returns whether the database has recorded a gap for which no comparison was scheduled yet.
+    fn has_new_gap(&mut self, index: i64) -> Result<bool> {
+        let saved = self.baseline.header.capture(index);
+        let request = meta::BASELINE_GAP.of(&saved.aggregate_type).get(self.conn)?;
+        Ok(request.is_some() && request != saved.request)
+    }
+
+    fn read_records<F>(&self, family: Family<F>, aggregate_type: &str) -> Result<Vec<RowRecord>> {
         const SQL: &str = "SELECT key, value, CAST(substr(CAST(key AS BLOB), length(CAST(?1 AS BLOB)) + 1) AS TEXT),
                 CAST(value AS INTEGER)
             FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff' LIMIT ?2";
@@ -261,7 +275,7 @@ impl Session<'_> {
     /// Applies an event that only the stream has, unless the baseline applied it before the restore.
     fn apply_lost(&mut self, index: i64, aggregate_type: &str, reader: &RowReader<'_>, row: &RowRecord) -> Result<()> {
         const DOUBT: &str = "INSERT INTO known (capture, id, key) VALUES (?1, ?2, ?3)
-            ON CONFLICT DO UPDATE SET key = coalesce(key, ?3), hash = NULL, is_inbound = 0";
+            ON CONFLICT DO UPDATE SET key = coalesce(key, ?3), hash = NULL, inbound = 0";
         let (change, seq) = LostChange::decode(row.value);
         self.baseline.header.capture(index).require_comparison(Cause::Restore);
         if change == LostChange::Erased {
@@ -276,23 +290,42 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Takes the row as the inbox has left it, once for each record. A row that is in doubt stays so.
+    /// Takes the row as the inbox has left it, unless the row has a later event or an earlier change without one.
     fn apply_inbound(&mut self, index: i64, reader: &RowReader<'_>, row: &RowRecord) -> Result<()> {
-        const ADOPT: &str =
-            "INSERT INTO known (capture, id, key, hash, pass, is_inbound) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
-            ON CONFLICT DO UPDATE SET key = ?3, hash = ?4, pass = ?5, is_inbound = ?6
-            WHERE is_inbound <> ?6 AND (hash IS NOT NULL OR key IS NULL)";
-        let is_deletion = row.value < 0;
-        let (key, hash) = match find_row(reader, &row.id_text)? {
-            Some(stored) => (stored.key, Some(stored.hash)),
-            None if is_deletion => (None, None),
-            // Somebody else has deleted the row since.
-            None => return Ok(()),
+        const ADOPT: &str = "INSERT INTO known (capture, id, key, hash, pass, inbound) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+            ON CONFLICT DO UPDATE SET key = iif(?4 IS NULL, NULL, coalesce(?3, key)), hash = ?4, pass = ?5, inbound = ?6";
+        const DOUBT: &str = "UPDATE known SET hash = NULL, inbound = 0 WHERE capture = ?1 AND id = ?2";
+        let Ok(changes) = serde_json::from_str::<InboundChanges>(&as_text(row.record.value.as_value())) else {
+            return Ok(());
         };
-        let pass = self.baseline.header.capture(index).pass;
-        if self.baseline.file.execute_cached(ADOPT, (index, &row.id, key, hash, pass, row.value))? > 0 {
-            self.baseline.file.execute_cached(FORGET_OWED, (index, &row.id))?;
+        let known = self.baseline.known_row(index, &row.id)?;
+        let has_new_gap = self.has_new_gap(index)?;
+        let saved = self.baseline.header.capture(index);
+        let cause = saved.due.max(saved.comparison.as_ref().map(|running| running.cause));
+        let follows_gap = cause != Some(Cause::Restore) && (has_new_gap || cause == Some(Cause::Gap));
+        let is_continuous = |known: KnownRow| {
+            let is_applied = known.inbound == changes.series || known.hash == changes.new;
+            changes.old.is_none() || known.hash == changes.old || is_applied || known.inbound != 0 && !follows_gap
+        };
+        match known {
+            Some(known) if known.seq > changes.seq || known.exists && known.hash.is_none() => return Ok(()),
+            Some(known) if !is_continuous(known) => {
+                saved.require_comparison(Cause::Verification);
+                self.baseline.file.execute_cached(DOUBT, (index, &row.id))?;
+                return Ok(());
+            }
+            // The comparison sends the row, which was inserted without an event.
+            None if changes.old.is_some() && follows_gap && saved.is_complete => return Ok(()),
+            Some(_) | None => {}
         }
+        // A comparison that has begun may have passed the row, and must not take it for deleted. The triggers have been in
+        // place since then.
+        let is_during_comparison = saved.comparison.is_some() && saved.due.is_none() && !has_new_gap;
+        let pass = if is_during_comparison { saved.pass } else { 0 };
+        let needs_key = changes.new.is_some() && !known.is_some_and(|known| known.exists);
+        let key = if needs_key { reader.key_of_id(&row.id_text)? } else { None };
+        self.baseline.file.execute_cached(ADOPT, (index, &row.id, key, changes.new, pass, changes.series))?;
+        self.baseline.file.execute_cached(FORGET_OWED, (index, &row.id))?;
         Ok(())
     }
 }

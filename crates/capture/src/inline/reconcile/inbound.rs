@@ -1,20 +1,42 @@
 //! Records which captured rows the inbox changes. These changes have no events on purpose, so no comparison may send them.
 //!
-//! Temporary triggers on the inbox's connection write the records. The application's schema does not have them.
+//! Temporary triggers on the inbox's connection write the records. The application's schema does not have them. A record
+//! has the row's hash before and after the inbox's changes, so it hides no other change to the row.
 
 use rusqlite::Transaction;
+use rusqlite::functions::FunctionFlags;
+use serde::{Deserialize, Serialize};
 
+use super::rows::{self, Members};
 use crate::common::plan::TriggerPlan;
 use crate::inline::drift::{Drift, Initiator};
 use crate::inline::record::recorded;
+use outboxd_event::Seq;
 use outboxd_store::schema::{self, meta};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::sql_text::{literal, quote};
 use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::as_text;
 
 const STEP: &str = "record the inbox's changes to captured tables";
 
 const PREFIX: &str = "outboxd_inbound_";
+
+/// The SQL function that hashes the result of [`rows::as_payload`].
+const HASH: &str = "outboxd_row_hash";
+
+/// The value of a [`meta::BASELINE_INBOUND`] record: consecutive changes by the inbox, with no other change between them.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct InboundChanges {
+    /// A random number other than 0, which stays the same while further changes are added.
+    pub(super) series: i64,
+    /// The hash before the first change, if that was an update.
+    pub(super) old: Option<i64>,
+    /// The hash after the last change, unless that was a deletion.
+    pub(super) new: Option<i64>,
+    /// The end of the outbox at the last change.
+    pub(super) seq: Seq,
+}
 
 /// Prepares the connection for work that runs with the captures [suppressed](outboxd_store::schema::captures::suppressed).
 pub fn track(tx: &Transaction<'_>) -> Result<()> {
@@ -32,6 +54,11 @@ pub fn track(tx: &Transaction<'_>) -> Result<()> {
         Err(StoreError::InvalidCapture(_)) => return Ok(()),
         records => records?,
     };
+    let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS;
+    tx.create_scalar_function(HASH, 1, flags, |call| {
+        Ok(Members::of_event(&as_text(call.get_raw(0))).map(|row| row.hash()))
+    })
+    .step(STEP)?;
     for (name, spec) in records.into_iter().filter(|(_, spec)| !spec.inbound) {
         if let Ok((_, plan)) = Drift::detect(tx, name, spec, Initiator::Daemon)?.try_plan(tx)? {
             tx.execute_batch(&triggers(&plan, version)).step(STEP)?;
@@ -42,18 +69,25 @@ pub fn track(tx: &Transaction<'_>) -> Result<()> {
 
 /// A trigger whose table another connection has dropped cannot be dropped, so the names differ for each `version`.
 fn triggers(plan: &TriggerPlan, version: i32) -> String {
+    const END_OF_OUTBOX: &str = "(SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = 'outbox_events')";
+    const EXTEND: &str = "iif(value ->> 'new' = excluded.value ->> 'old',
+        json_set(value, '$.new', excluded.value ->> 'new', '$.seq', excluded.value ->> 'seq'), excluded.value)";
     let prefix = literal(meta::BASELINE_INBOUND.of(format_args!("{}\n", plan.aggregate_type)).name());
-    let record = |row: &str, sign: &str| {
+    let hash = |row| format!("{HASH}({})", rows::as_payload(plan, row));
+    let record = |row: &str, old: &str, new: &str, condition: &str| {
         format!(
-            "INSERT INTO outboxd_meta (key, value) SELECT {prefix} || {id}, {sign}(1 + abs(random() >> 2)) \
-             WHERE {id} IS NOT NULL ON CONFLICT (key) DO UPDATE SET value = excluded.value;",
+            "INSERT INTO outboxd_meta (key, value) SELECT {prefix} || {id}, \
+             json_object('series', random() | 1, 'old', {old}, 'new', {new}, 'seq', {END_OF_OUTBOX}) \
+             WHERE {id} IS NOT NULL AND {condition} ON CONFLICT (key) DO UPDATE SET value = {EXTEND};",
             id = plan.id(row)
         )
     };
-    let written = record("NEW", "+");
-    let deleted = record("OLD", "-");
-    let updated = format!("{deleted} {written}");
-    let create = |(event, body): (&str, &String)| {
+    let has_same_id = format!("{} IS {} COLLATE BINARY", plan.id("OLD"), plan.id("NEW"));
+    let inserted = record("NEW", "NULL", &hash("NEW"), "TRUE");
+    let deleted = record("OLD", "NULL", "NULL", "TRUE");
+    let updated = record("OLD", "NULL", "NULL", &format!("NOT ({has_same_id})"))
+        + &record("NEW", &format!("iif({has_same_id}, {}, NULL)", hash("OLD")), &hash("NEW"), "TRUE");
+    let create = |(event, body): (&str, String)| {
         format!(
             "CREATE TEMP TRIGGER {} AFTER {event} ON main.{} \
              WHEN EXISTS (SELECT 1 FROM outboxd_meta WHERE key = {}) BEGIN {body} END;",
@@ -62,5 +96,5 @@ fn triggers(plan: &TriggerPlan, version: i32) -> String {
             literal(meta::INBOX_APPLIES.name())
         )
     };
-    [("INSERT", &written), ("UPDATE", &updated), ("DELETE", &deleted)].map(create).concat()
+    [("INSERT", inserted), ("UPDATE", updated), ("DELETE", deleted)].map(create).concat()
 }

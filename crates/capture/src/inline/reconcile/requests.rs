@@ -5,11 +5,12 @@
 
 use rusqlite::{Connection, Transaction};
 
+use super::rows::RowReader;
 use super::{STEP, baseline, current_plan};
 use crate::inline::backfill::missed;
 use crate::inline::record::recorded;
 use outboxd_event::jetstream::stored_event::StoredEvent;
-use outboxd_event::{Millis, Seq};
+use outboxd_event::{AggregateKey, Millis, Seq};
 use outboxd_store::outbox::{generation, reconcile};
 use outboxd_store::schema::captures::delivered_seq;
 use outboxd_store::schema::{self, meta};
@@ -48,6 +49,18 @@ pub fn compare_after_gap(tx: &Transaction<'_>, aggregate_type: &str) -> Result<b
     }
     tx.execute_cached(SQL, [meta::BASELINE_GAP.of(aggregate_type).name()]).step(STEP)?;
     Ok(true)
+}
+
+/// Reports an erased row if `restored` has it again and `replaced` did not have it.
+pub fn report_if_returned(
+    restored: &Transaction<'_>,
+    replaced: &Connection,
+    name: &str,
+    row: &AggregateKey,
+) -> Result<()> {
+    let Some(plan) = current_plan(restored, &row.kind)? else { return Ok(()) };
+    let has_row = |conn| RowReader::new(conn, &plan).find(&row.id).is_ok_and(|found| found.is_some());
+    if has_row(restored) && !has_row(replaced) { meta::ERASED_ROW_RETURNED.of(name).set(restored) } else { Ok(()) }
 }
 
 pub fn has_gap(conn: &Connection, aggregate_type: &str) -> Result<bool> {
@@ -148,6 +161,8 @@ pub struct BaselineInputs {
     settled: Seq,
     /// The sum of the values of some records, if there are any.
     records: Option<i64>,
+    /// The inbox has changed rows. The sum does not show further changes.
+    pub has_inbound_changes: bool,
     has_baseline: bool,
 }
 
@@ -167,6 +182,7 @@ impl BaselineInputs {
             schema_version: schema::cookie(conn)?,
             settled: delivered_seq(conn)?,
             records,
+            has_inbound_changes: !meta::BASELINE_INBOUND.is_empty(conn)?,
             has_baseline,
         }))
     }

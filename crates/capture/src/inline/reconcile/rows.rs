@@ -1,6 +1,7 @@
 //! Renders stored rows as their triggers would, so that they can be compared with events.
 
 use std::borrow::Cow;
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::sql_text::quote;
 use outboxd_store::sqlite::sql_value::OwnedValue;
 use outboxd_store::sqlite::statements::CachedStatements;
-use outboxd_store::sqlite::table_info;
+use outboxd_store::sqlite::table_info::{self, ColumnInfo};
 use outboxd_store::sqlite::values::text;
 
 const STEP: &str = "read the rows of a captured table";
@@ -120,6 +121,13 @@ pub(super) fn labels(plan: &TriggerPlan) -> Vec<String> {
     plan.columns.iter().map(|name| plan.labels.get(name).unwrap_or(name).clone()).collect()
 }
 
+/// Returns the SQL that renders all published columns of `row` for [`Members::of_event`].
+pub(super) fn as_payload(plan: &TriggerPlan, row: &str) -> String {
+    let whole = TriggerPlan { image: Image::After, ..plan.clone() };
+    let data = whole.json(&whole.image_columns(), row, &whole.metadata("}", &row_types()));
+    format!("'{{\"data\":' || {data} || '}}'")
+}
+
 /// What the baseline needs of a row that its table has.
 #[derive(Debug)]
 pub(super) struct StoredRow {
@@ -138,14 +146,13 @@ pub(super) struct RowReader<'a> {
     plan: &'a TriggerPlan,
     /// The aggregate id, the JSON text and then the key.
     output: String,
+    columns: OnceCell<Vec<ColumnInfo>>,
 }
 
 impl<'a> RowReader<'a> {
     pub(super) fn new(conn: &'a Connection, plan: &'a TriggerPlan) -> Self {
-        let whole = TriggerPlan { image: Image::After, ..plan.clone() };
-        let data = whole.json(&whole.image_columns(), "x", &whole.metadata("}", &row_types()));
-        let output = format!("{}, '{{\"data\":' || {data} || '}}', {}", plan.id("x"), plan.key_of("x").join(", "));
-        Self { conn, plan, output }
+        let output = format!("{}, {}, {}", plan.id("x"), as_payload(plan, "x"), plan.key_of("x").join(", "));
+        Self { conn, plan, output, columns: OnceCell::new() }
     }
 
     fn decode(&self, row: &Row<'_>, former_columns: Option<&[String]>) -> rusqlite::Result<StoredRow> {
@@ -196,7 +203,13 @@ impl<'a> RowReader<'a> {
     pub(super) fn key_of_id(&self, id: &str) -> Result<Option<String>> {
         const EXACT_INTEGERS: u64 = (1 << 53) - 1;
         let Some(parts) = split_id(id, self.plan.key.len()) else { return Ok(None) };
-        let columns = table_info::columns(self.conn, &self.plan.table).step(STEP)?;
+        let columns = match self.columns.get() {
+            Some(columns) => columns,
+            None => {
+                let columns = table_info::columns(self.conn, &self.plan.table).step(STEP)?;
+                self.columns.get_or_init(|| columns)
+            }
+        };
         let mut values = Vec::new();
         let mut types = Vec::new();
         for ((key, label), part) in self.plan.key.iter().zip(self.plan.key_labels()).zip(parts) {

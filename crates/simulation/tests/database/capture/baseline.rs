@@ -201,6 +201,23 @@ fn changes_of_the_inbox_are_not_sent() {
 }
 
 #[test]
+fn change_of_the_inbox_hides_no_other_change_to_its_row() {
+    const TOUCH: &str = "UPDATE people SET name = name || '.'";
+    let mut file = people();
+    file.as_inbox(TOUCH);
+    file.run("UPDATE people SET name = 'Cyd' WHERE id = 3");
+    file.as_inbox(TOUCH);
+    assert_eq!(file.verify(), NOTHING);
+    file.as_inbox(TOUCH);
+    file.rebuild("UPDATE people SET name = 'Anna' WHERE id = 1; INSERT INTO people VALUES (4, 'Di')");
+    file.as_inbox(TOUCH);
+    assert_eq!(file.verify(), ["people.snapshot 1", "people.snapshot 4"], "the inbox has come after the migration");
+    file.as_inbox(TOUCH);
+    file.rebuild("UPDATE people SET name = 'Bo' WHERE id = 2");
+    assert_eq!(file.verify(), ["people.snapshot 2"], "the migration has come after the inbox");
+}
+
+#[test]
 fn restore_takes_back_lost_events_whether_or_not_they_were_delivered() {
     for is_marked in [false, true] {
         let mut file = people();
@@ -242,6 +259,7 @@ fn restore_without_a_baseline_takes_back_what_the_stream_shows() {
 #[test]
 fn erased_rows_that_a_restore_brings_back_are_reported_and_not_sent() {
     let mut file = people();
+    file.run("UPDATE people SET name = name || ', pending in the backup' WHERE id < 3");
     file.back_up();
     file.run("UPDATE people SET name = 'anonymous' WHERE id = 1; DELETE FROM people WHERE id IN (2, 3)");
     file.publish_all();

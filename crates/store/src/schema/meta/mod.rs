@@ -185,9 +185,11 @@ keys! {
     pub BASELINE_GAP: Family<Integer> = "baseline gap ";
     /// The database has gone back to this `seq`, or to a later one.
     pub BASELINE_RESTORED: Key<Integer> = "baseline restored";
-    /// By aggregate type, a newline and an id: the inbox has changed the row. The value is random, and negative for a
-    /// deletion.
-    pub BASELINE_INBOUND: Family<Integer> = "baseline inbound ";
+    /// Webhooks have received events that a restore has lost, and that no stream has.
+    pub BASELINE_UNKNOWN_LOSS: Key<Flag> = "baseline unknown loss";
+    /// By aggregate type, a newline and an id: the inbox has changed the row. Without the record, a comparison sends the
+    /// row as it is.
+    pub BASELINE_INBOUND: Family<Cache> = "baseline inbound ";
     /// By the same: the `seq` and the kind of the row's last event in the stream, which a restore has lost.
     pub BASELINE_LOST: Family<Integer> = "baseline lost ";
     /// A tenant's file was closed during a comparison.
