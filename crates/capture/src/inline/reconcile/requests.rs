@@ -129,8 +129,8 @@ pub fn note_lost_event(tx: &Transaction<'_>, event: &StoredEvent) -> Result<()> 
 /// Deletes the records about the rows of a capture that is removed.
 pub(crate) fn forget_capture(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
     meta::BASELINE_GAP.of(aggregate_type).delete(tx)?;
-    for family in [meta::BASELINE_INBOUND, meta::BASELINE_LOST] {
-        meta::delete_prefix(tx, family.of(format_args!("{aggregate_type}\n")).name())?;
+    for family in [meta::BASELINE_INBOUND.prefix(), meta::BASELINE_LOST.prefix()] {
+        meta::delete_prefix(tx, &format!("{family}{aggregate_type}\n"))?;
     }
     Ok(())
 }
