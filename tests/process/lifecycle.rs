@@ -38,6 +38,8 @@ fn unread_bytes(port: u16) -> u64 {
 fn signal_during_backlog_exits_0_and_releases_leases() {
     let world = World::new();
     let mut node = world.node("plant-a");
+    // An ack that a busy machine delays beyond the wait would leave its event pending, and in doubt.
+    node.set("relay.lease", "60s").set("relay.ack_wait", "15s");
     world.application(&node).commit(&EventGenerator::new("asset", 50).take(3_000)).expect("committed");
     for signal in [Signal::TERM, Signal::INT] {
         node.start().expect("daemon starts");

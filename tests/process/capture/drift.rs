@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{World, count_events, eventually, last_row, s};
 use crate::support::doctor::DoctorReport;
-use crate::support::{await_status, open, problems, query_string, run, run_json};
+use crate::support::{await_eq, await_status, open, problems, query_string, run, run_json};
 
 fn await_log(node: &Node, expected: &str) {
     eventually(expected, s(20), || Some(node.log()).filter(|log| !log.contains(expected)).map_or(Ok(()), Err));
@@ -168,7 +168,7 @@ fn doctor_advises_no_refresh_for_a_dropped_table() {
 }
 
 #[test]
-fn migration_writes_to_new_column_are_reported_as_missed() {
+fn migration_writes_to_new_column_are_sent() {
     let world = World::new();
     let mut node = world.node("shop");
     let application = open(&node);
@@ -178,7 +178,6 @@ fn migration_writes_to_new_column_are_reported_as_missed() {
     run(&node, "capture add users");
     application.execute_batch("ALTER TABLE users ADD plan TEXT; UPDATE users SET plan = 'pro'").expect("migrate");
     node.start().expect("start daemon");
-    await_status(&node, "the missed changes", s(20), |status| status["capture"]["missed"] == json!(["users"]));
-    run(&node, "capture backfill --missed");
+    await_eq("the snapshot", 1, s(20), || count_events(&node, "users.snapshot"));
     assert_eq!(last_row(&node), json!({"id": 1, "plan": "pro"}));
 }

@@ -4,13 +4,14 @@
 
 use std::path::Path;
 
+use outboxd_capture::inline::reconcile;
 use outboxd_lab::application::{self, NewEvent, now_ns};
 use outboxd_lab::cannot;
 use outboxd_lab::node::Node;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
-use super::super::support::{eventually, execute, query_string, run_args, s};
+use super::super::support::{eventually, execute, open, query_string, run_args, s};
 use super::{Action, Chaos, receivers};
 
 pub(super) const ALL: &[(&str, Action)] = &[
@@ -205,10 +206,26 @@ fn restore_with(chaos: &mut Chaos, replace: fn(&Node, &str)) -> Option<String> {
         node.stop(s(60)).expect("stop");
     }
     let lost = chaos.oracle.record_restore(&chaos.world.expected, &chaos.nodes[0].database(), Path::new(&backup));
+    // A daemon that was killed has left this to the next one. The number of snapshots is certain only afterwards.
+    reconcile::save(&open(&chaos.nodes[0]), || Ok(())).expect("update the baseline");
     replace(&chaos.nodes[0], &backup);
     start_after_restore(&mut chaos.nodes);
     chaos.start_producer();
+    await_restored_parts(chaos);
     Some(format!("{lost} unpublished events were lost in the restore"))
+}
+
+/// Waits for the snapshots with which the daemon takes back the lost change of each captured row.
+fn await_restored_parts(chaos: &mut Chaos) {
+    let mut snapshots = [0; 3];
+    eventually("a snapshot of each captured row", s(60), || {
+        // An earlier action may have failed to end its pause.
+        chaos.run_command(&["resume"]);
+        for (total, new) in snapshots.iter_mut().zip(import_part_events(chaos)) {
+            *total += new;
+        }
+        if snapshots == [1, 1, 1] { Ok(()) } else { Err(format!("{snapshots:?}")) }
+    });
 }
 
 /// Removes the files left by a restore and starts both daemons.

@@ -45,7 +45,7 @@ fn migrations_of_idle_files_are_followed() {
 
     saas.await_problem("gone", "idle", "`outboxd capture remove --tenant gone people`");
     // The phone number was written before events carried that column.
-    saas.await_value("altered", "SELECT count(*) FROM outboxd_meta WHERE key = 'missed people'", 1);
+    assert!(String::from_utf8_lossy(&saas.next_message("altered").payload).contains("\"phone\":5"));
     saas.execute("altered", "UPDATE people SET phone = 6");
     assert!(String::from_utf8_lossy(&saas.next_message("altered").payload).contains("\"phone\":6"));
     saas.await_value("unindexed", "SELECT count(*) FROM sqlite_master WHERE name = 'idx_outbox_delivery'", 1);
