@@ -92,7 +92,7 @@ pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs) -> Result<Te
 /// Returns the tenant's source, unless its file is damaged or may have the source of another tenant, as a duplicate has.
 fn own_source(path: &Path, name: &str) -> Option<String> {
     let ownership = direct::read(path, |conn| identity::ownership(conn, name)).ok()?;
-    let source = direct::read(path, |conn| identity::source(conn)).ok()?;
+    let source = direct::read(path, identity::source).ok()?;
     (ownership == Ownership::Own).then_some(source)
 }
 

@@ -90,8 +90,8 @@ impl CaptureStatus {
             tables.filter(|table| !table.columns.is_empty()).collect()
         };
         Self {
-            missed: captures.missed.to_vec(),
-            erased_rows_returned: captures.erased_rows_returned.to_vec(),
+            missed: captures.missed().to_vec(),
+            erased_rows_returned: captures.erased_rows().to_vec(),
             withheld: list(|table| table.columns.clone()),
             withheld_values: list(WithheldTable::partly_withheld),
             has_pattern: captures.has_pattern,

@@ -19,7 +19,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use application_file::ApplicationFile;
-pub use captures::{CaptureStats, WithheldTable};
+pub use captures::{CaptureStats, UnsentRows, WithheldTable};
 pub use disks::Disk;
 use outboxd_copy::handler::status::CopyStatus;
 use outboxd_event::Millis;

@@ -24,7 +24,7 @@ use crate::outbox::commit_times::committed_at;
 use crate::outbox::floors::{self, EventVersion};
 use crate::outbox::lease::{self, Epoch};
 use crate::outbox::repeats::{self, Repeats};
-use crate::outbox::{audit, generation, rollback, stored_ids, version_order, versions};
+use crate::outbox::{audit, delivered, generation, rollback, stored_ids, version_order, versions};
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::schema::{self, ddl, meta};
 use crate::sqlite::error::{Result, Step};
@@ -59,7 +59,7 @@ pub(super) fn mark_as_backup_up_to(conn: &Connection, end: Seq) -> Result<()> {
         ON CONFLICT (key) DO NOTHING";
     conn.execute(SQL, (meta::BACKUP.name(), meta::STREAM.name(), SUMMARY_MARKER, end)).step("mark the backup")?;
     meta::EPOCH.delete(conn)?;
-    schema::captures::note_restore(conn, end)?;
+    delivered::note_restore(conn, end)?;
     // Backfills restart, because consumers may have seen later states of the rows than the backup has.
     meta::delete_prefix(conn, meta::BACKFILL_PREFIX)?;
     lease::close_open_leases(conn)

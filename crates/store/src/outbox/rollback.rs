@@ -15,7 +15,7 @@
 
 use rusqlite::{Connection, Transaction};
 
-use crate::outbox::{audit, generation, reconcile, rows, version_base, versions};
+use crate::outbox::{audit, delivered, generation, reconcile, rows, version_base, versions};
 use crate::schema::{self, ddl, meta};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::lock_file::sent::SentEvent;
@@ -55,7 +55,7 @@ pub struct Recovery {
 pub fn notice(tx: &Transaction<'_>, history: History, has_stream: bool) -> Result<Option<LostTail>> {
     let rollback = history.last_sent.map(|sent| LostTail::find(tx, sent)).transpose()?.flatten();
     if let Some(rollback) = rollback {
-        schema::captures::note_restore(tx, rollback.settled)?;
+        delivered::note_restore(tx, rollback.settled)?;
     }
     match rollback {
         Some(rollback) if !rollback.starts_over() => reconcile::mark_as_backup_up_to(tx, rollback.settled)?,

@@ -115,7 +115,7 @@ impl Scene {
                 database.parked_aggregates = vec![1];
             }
             ChangesUncaptured => database.problems.uncaptured = why(),
-            ChangesMissed => stats.captures.missed = ["orders".into()].into(),
+            ChangesMissed => stats.captures.unsent.get_or_insert_default().missed = vec!["orders".into()],
             CaptureStopped => database.capture_log = Some(CaptureLog { problem: why(), ..Default::default() }),
             CaptureWriteOverdue => {
                 let overdue_write = "the change log cannot be pruned".into();
@@ -147,11 +147,7 @@ impl Scene {
                 let verified = vec![TableVerification { failure: why(), ..Default::default() }];
                 stats.captures.external = Some(Box::new(ExternalCaptures { verified, ..Default::default() }));
             }
-            ErasedRowsReturned => {
-                let erased_rows_returned = vec!["users/42".into()];
-                stats.captures.external =
-                    Some(Box::new(ExternalCaptures { erased_rows_returned, ..Default::default() }));
-            }
+            ErasedRowsReturned => stats.captures.unsent.get_or_insert_default().erased_rows = vec!["users/42".into()],
             ReceiversAhead => {
                 let receivers_ahead = vec!["orders".into()];
                 stats.captures.external = Some(Box::new(ExternalCaptures { receivers_ahead, ..Default::default() }));

@@ -18,10 +18,8 @@ use outboxd_store::sqlite::statements::CachedStatements;
 /// The captured tables that need an operator's attention.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CaptureStats {
-    /// Tables that need a backfill.
-    pub missed: Box<[String]>,
-    /// The erased rows that the comparison of an inline capture has found again.
-    pub erased_rows_returned: Box<[String]>,
+    /// Boxed, because the daemon keeps these statistics for each tenant. `None` if both lists are empty.
+    pub unsent: Option<Box<UnsentRows>>,
     pub withheld: Box<[WithheldTable]>,
     /// Declared tables that are not captured.
     pub skipped: Box<[SkippedTable]>,
@@ -30,6 +28,15 @@ pub struct CaptureStats {
     pub is_resync_due: bool,
     /// Tables are declared by a pattern.
     pub has_pattern: bool,
+}
+
+/// The rows whose current state receivers may lack.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnsentRows {
+    /// Tables that need a backfill.
+    pub missed: Vec<String>,
+    /// The erased rows of inline captures that have come back.
+    pub erased_rows: Vec<String>,
 }
 
 /// A table with columns or values that are not published until an operator decides.
@@ -58,6 +65,14 @@ impl WithheldTable {
 }
 
 impl CaptureStats {
+    pub fn missed(&self) -> &[String] {
+        self.unsent.as_ref().map_or(&[], |unsent| &unsent.missed)
+    }
+
+    pub fn erased_rows(&self) -> &[String] {
+        self.unsent.as_ref().map_or(&[], |unsent| &unsent.erased_rows)
+    }
+
     /// Reads the records. One that is not valid JSON is left out; `capture list` and `doctor` report it.
     pub fn read(conn: &Connection) -> Result<Self> {
         const SQL: &str = "SELECT table_name, spec FROM outboxd_captures
@@ -82,9 +97,10 @@ impl CaptureStats {
         let matters = |table: &WithheldTable| omits_anything(table) && table.image != Image::Key;
         // An unreadable survey is reported by itself.
         let survey = Survey::read(conn).unwrap_or_default().unwrap_or_default();
+        let erased_rows = if external.is_some() { Vec::new() } else { returned::list(conn)? };
+        let unsent = UnsentRows { missed, erased_rows };
         Ok(Self {
-            missed: missed.into(),
-            erased_rows_returned: if external.is_some() { Box::default() } else { returned::list(conn)?.into() },
+            unsent: (unsent != UnsentRows::default()).then(|| Box::new(unsent)),
             is_resync_due: resync::is_due(conn)?,
             has_pattern: survey.has_pattern,
             skipped: survey.skipped.into(),

@@ -9,8 +9,8 @@ use super::requests::{LostChange, Record};
 use super::rows::{Members, RowReader, StoredRow};
 use super::{Result, STEP, Session, erased};
 use outboxd_event::Seq;
+use outboxd_store::outbox::delivered::delivered_seq;
 use outboxd_store::outbox::{generated_source, generation, origin};
-use outboxd_store::schema::captures::delivered_seq;
 use outboxd_store::schema::meta::{self, Family};
 use outboxd_store::sqlite::error::{Step, StoreError};
 use outboxd_store::sqlite::sql_value::OwnedValue;
@@ -292,7 +292,7 @@ impl Session<'_> {
 
     /// Takes the row as the inbox has left it, unless the row has a later event or an earlier change without one.
     fn apply_inbound(&mut self, index: i64, reader: &RowReader<'_>, row: &RowRecord) -> Result<()> {
-        const ADOPT: &str = "INSERT INTO known (capture, id, key, hash, pass, inbound) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+        const ACCEPT: &str = "INSERT INTO known (capture, id, key, hash, pass, inbound) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
             ON CONFLICT DO UPDATE SET key = iif(?4 IS NULL, NULL, coalesce(?3, key)), hash = ?4, pass = ?5, inbound = ?6";
         const DOUBT: &str = "UPDATE known SET hash = NULL, inbound = 0 WHERE capture = ?1 AND id = ?2";
         let Ok(changes) = serde_json::from_str::<InboundChanges>(&as_text(row.record.value.as_value())) else {
@@ -324,7 +324,7 @@ impl Session<'_> {
         let pass = if is_during_comparison { saved.pass } else { 0 };
         let needs_key = changes.new.is_some() && !known.is_some_and(|known| known.exists);
         let key = if needs_key { reader.key_of_id(&row.id_text)? } else { None };
-        self.baseline.file.execute_cached(ADOPT, (index, &row.id, key, changes.new, pass, changes.series))?;
+        self.baseline.file.execute_cached(ACCEPT, (index, &row.id, key, changes.new, pass, changes.series))?;
         self.baseline.file.execute_cached(FORGET_OWED, (index, &row.id))?;
         Ok(())
     }
