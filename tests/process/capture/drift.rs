@@ -155,10 +155,14 @@ fn drift_is_only_reported_when_restore_is_disabled() {
 #[test]
 fn doctor_advises_no_refresh_for_a_dropped_table() {
     let world = World::new();
-    let node = world.node("shop");
-    open(&node).execute_batch("CREATE TABLE people (id INTEGER PRIMARY KEY)").expect("create table");
+    let mut node = world.node("shop");
+    let tables = "CREATE TABLE people (id INTEGER PRIMARY KEY); CREATE TABLE places (id INTEGER PRIMARY KEY)";
+    open(&node).execute_batch(tables).expect("create tables");
     run(&node, "capture add people");
-    open(&node).execute_batch("DROP TABLE people").expect("drop table");
+    node.set("capture.tables", vec!["pl*"]).start().expect("start daemon");
+    super::declared::await_captured(&node, &["people", "places"]);
+    node.stop(s(60)).expect("stop daemon");
+    open(&node).execute_batch("DROP TABLE people; DROP TABLE places").expect("drop tables");
     DoctorReport::run(&node).assert_finding(
         "captured tables",
         "fail",

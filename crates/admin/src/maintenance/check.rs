@@ -8,7 +8,6 @@ use std::time::Duration;
 use rusqlite::Connection;
 use serde::Serialize;
 
-use outboxd_capture::inline::health::{self, CaptureFault};
 use outboxd_capture::{self as capture, Captures};
 use outboxd_core::maintenance::direct;
 use outboxd_event::text::count_with;
@@ -235,8 +234,9 @@ fn captures(conn: &Connection) -> Result<Finding> {
     if drifted.len() > SHOWN {
         details.push(format!("`{list}` shows {} more", drifted.len() - SHOWN, list = suggest!(CaptureList)));
     }
-    let broken = health::check(conn, false)?.broken;
-    let dropped = broken.iter().filter(|problem| matches!(problem.fault, CaptureFault::NoTable { .. })).count();
+    let existing = capture::inline::backfill::existing_tables(conn)?;
+    let has_no_table = |table: &String| schema::columns(conn, table).is_ok_and(|columns| columns.is_empty());
+    let dropped = drifted.iter().filter(|c| !existing.contains(&c.table) && has_no_table(&c.table)).count();
     // With names, a refresh fails as a whole if one of the tables was dropped.
     let fix = match drifted.as_slice() {
         [first, ..] if dropped == drifted.len() => suggest!(CaptureRemove, first.table).to_string(),

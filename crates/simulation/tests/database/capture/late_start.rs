@@ -11,7 +11,7 @@ use super::{TestDb, names, of};
 
 impl TestDb {
     fn missed_tables(&self) -> Vec<String> {
-        CaptureStats::read(self.outbox()).unwrap().missed.into()
+        CaptureStats::read(self.outbox()).unwrap().missed().into()
     }
 
     fn has_not_begun(&self) -> bool {
