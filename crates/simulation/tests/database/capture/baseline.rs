@@ -11,6 +11,7 @@ use outboxd_event::AggregateKey;
 use outboxd_event::jetstream::stored_event::StoredEvent;
 use outboxd_store::outbox::{audit, reconcile::mark_as_backup};
 use outboxd_store::schema::captures;
+use outboxd_store::sqlite::error::Step;
 use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner};
 
@@ -77,7 +78,7 @@ impl TestDb {
     fn as_inbox(&self, sql: &str) {
         let apply = |tx: &rusqlite::Transaction<'_>| {
             inbound::track(tx)?;
-            captures::suppressed(tx, || Ok(self.run(sql)))
+            captures::suppressed(tx, || self.conn.execute_batch(sql).step("apply an event"))
         };
         in_transaction(&self.conn, apply).unwrap();
     }
