@@ -106,13 +106,15 @@ fn random_faults_and_operator_actions_preserve_guarantees() {
     let mut operators = selected_actions(operators::ALL);
     let mut executed: BTreeMap<&str, usize> = faults.iter().chain(&operators).map(|(name, _)| (*name, 0)).collect();
     let mut chaos = Chaos::new(seed());
-    while chaos.started.elapsed() < duration {
+    // On a busy machine, the setup alone can take longer than the run.
+    let started = Instant::now();
+    while started.elapsed() < duration {
         operators::poison(&mut chaos);
         chaos.start_producer();
         faults.shuffle(&mut chaos.rng);
         operators.shuffle(&mut chaos.rng);
         for (fault, operator) in faults.iter().cycle().zip(&operators) {
-            if chaos.started.elapsed() > duration {
+            if started.elapsed() > duration {
                 break;
             }
             for name in chaos.round(*fault, *operator) {

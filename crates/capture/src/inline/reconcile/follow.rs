@@ -125,12 +125,11 @@ impl Session<'_> {
         self.baseline.header.captures.iter_mut().flatten().for_each(|saved| saved.require_comparison(Cause::Restore));
         self.applied.extend(Record::read(self.conn, meta::BASELINE_RESTORED.name())?);
         if let Some(record) = Record::read(self.conn, meta::BASELINE_UNKNOWN_LOSS.name())? {
-            self.baseline
-                .header
-                .captures
-                .iter_mut()
-                .flatten()
-                .for_each(|saved| saved.needs_backfill |= !saved.is_complete);
+            let header = &mut self.baseline.header;
+            let has_seen_lost_events = header.lost_until > end;
+            for saved in header.captures.iter_mut().flatten() {
+                saved.needs_backfill |= !has_seen_lost_events || !saved.is_complete;
+            }
             self.applied.push(record);
         }
         Ok(())
