@@ -16,7 +16,7 @@
 //!
 //! [`generated_source`] and [`new_file`] keep a copy of a database apart from its original.
 //! [`rollback`] notices a restore from the lock file. [`floors`] and [`version_base`] keep a restored outbox from reusing
-//! versions. [`delivered`] tells the inline captures which events a restore may have taken back.
+//! versions. [`delivered`] records for the inline captures which events a restore may have taken back.
 
 pub mod audit;
 pub mod checked_stream;
