@@ -1,13 +1,14 @@
 //! Reads database statistics for the status and the metrics, and checks for `/readyz` that the database can be read.
 //!
-//! The cost of counting published rows grows with the history. The daemon therefore caches that count for 100 times as
-//! long as it took to compute, up to one minute.
+//! The cost of counting published rows grows with the history. For a large outbox, the daemon therefore caches that count
+//! for 100 times as long as it took to compute, up to one minute.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rusqlite::Connection;
 use tokio::time::Instant;
 
 use crate::control::{ReadCheck, StatsReader};
@@ -35,9 +36,7 @@ pub(crate) fn reader(store: CurrentStore, source: String, clock: Arc<dyn Clock>)
         Box::pin(async move {
             let store = store.get()?;
             let path = store.path().to_path_buf();
-            let read = move |conn: &_| {
-                DatabaseStats::read(conn, &path, now, || cache.get(|| statistics::count_published(conn)))
-            };
+            let read = move |conn: &_| DatabaseStats::read(conn, &path, now, || count_published(conn, &cache));
             let mut stats = store.read_for_monitoring(read).await?;
             stats.counts.source = source;
             Ok(stats)
@@ -60,6 +59,12 @@ pub(crate) fn read_check(store: CurrentStore) -> ReadCheck {
 /// Reads the statistics directly from the database at `path`, for use when no daemon is running.
 pub(crate) fn from_file(path: &Path, now: Millis) -> Result<DatabaseStats> {
     direct::read(path, |conn| DatabaseStats::read(conn, path, now, || statistics::count_published(conn)))
+}
+
+/// A small outbox is counted every time. Its count is slow only if the machine is busy, which is no reason to cache it.
+fn count_published(conn: &Connection, cache: &CachedCount) -> Result<u64> {
+    let count = || statistics::count_published(conn);
+    if statistics::is_outbox_large(conn)? { cache.get(count) } else { count() }
 }
 
 /// An expensive count and its expiry time.
@@ -96,6 +101,25 @@ mod tests {
         assert_eq!(cache.get(|| Ok(5)).unwrap(), 4);
         tokio::time::advance(MAX_CACHE_AGE).await;
         assert_eq!(cache.get(|| Ok(5)).unwrap(), 5);
+    }
+
+    #[test]
+    fn only_a_large_outbox_uses_the_cached_count() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.db");
+        maintenance::init(&path, "plant-a", false).unwrap();
+        let conn = Connection::open(&path).unwrap();
+        let insert = |seq: i64| {
+            let sql = "INSERT INTO outbox_events
+                (seq, event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json)
+                VALUES (?1, 'e' || ?1, 'order', '1', ?1, 'order.changed', 1, '{}')";
+            conn.execute(sql, [seq]).unwrap();
+        };
+        let cache = CachedCount(Mutex::new(Some((Instant::now() + MAX_CACHE_AGE, 3))));
+        insert(1);
+        assert_eq!(count_published(&conn, &cache).unwrap(), 0);
+        insert(1_000_000);
+        assert_eq!(count_published(&conn, &cache).unwrap(), 3);
     }
 
     #[test]

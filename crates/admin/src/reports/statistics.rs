@@ -347,8 +347,16 @@ const HELD: &str = concat!(
     ")"
 );
 
+/// Returns whether the outbox may have so many rows that counting them takes more than a few milliseconds.
+pub fn is_outbox_large(conn: &Connection) -> Result<bool> {
+    const MIN_ROWS: i64 = 20_000;
+    const SQL: &str =
+        "SELECT 1 WHERE (SELECT max(seq) FROM outbox_events) - (SELECT min(seq) FROM outbox_events) >= ?1";
+    conn.exists(SQL, [MIN_ROWS]).step("measure the outbox")
+}
+
 /// Counts the published rows. Scans an index of the whole table, which takes about a second for ten million rows, so
-/// callers should cache the result for a minute.
+/// callers should cache the result for a [large outbox](is_outbox_large).
 pub fn count_published(conn: &Connection) -> Result<u64> {
     const STEP: &str = "count the published events";
     let tx = conn.unchecked_transaction().step(STEP)?;

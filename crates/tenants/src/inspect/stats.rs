@@ -6,7 +6,7 @@ use rusqlite::Connection;
 
 use super::Inspector;
 use crate::types::{FileState, WithStats};
-use outboxd_admin::reports::statistics::DatabaseStats;
+use outboxd_admin::reports::statistics::{self, DatabaseStats};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 
@@ -14,9 +14,6 @@ use outboxd_store::sqlite::statements::CachedStatements;
 /// [`COST_FACTOR`] times as long.
 const SLOW_READ: Duration = Duration::from_millis(5);
 const COST_FACTOR: u32 = 20;
-
-/// The rows of an outbox are counted if they span at most this many `seq` values, and estimated otherwise.
-const MAX_COUNTED: i64 = 20_000;
 
 /// An estimate counts this many of the oldest rows, which include those that retention has to keep.
 const OLDEST_ROWS: i64 = 1_000;
@@ -54,11 +51,14 @@ impl Inspector<'_> {
 
 /// Returns the number of rows in the outbox. For a large one, it assumes that rows are deleted only from the start.
 fn count_rows(conn: &Connection) -> Result<u64> {
-    const SQL: &str = "SELECT CASE WHEN last - first >= ?1
-            THEN ?2 + 1 + last - (SELECT seq FROM outbox_events ORDER BY seq LIMIT 1 OFFSET ?2) END
-        FROM (SELECT (SELECT min(seq) FROM outbox_events) AS first, (SELECT max(seq) FROM outbox_events) AS last)";
+    const ESTIMATE: &str = "SELECT ?1 + 1 + (SELECT max(seq) FROM outbox_events) - seq
+        FROM outbox_events ORDER BY seq LIMIT 1 OFFSET ?1";
     const STEP: &str = "count the published events";
-    let estimate: Option<i64> = conn.fetch_one(SQL, [MAX_COUNTED, OLDEST_ROWS], |row| row.get(0)).step(STEP)?;
+    let estimate: Option<i64> = if statistics::is_outbox_large(conn)? {
+        conn.fetch_optional(ESTIMATE, [OLDEST_ROWS], |row| row.get(0)).step(STEP)?
+    } else {
+        None
+    };
     let count = || conn.fetch_one("SELECT count(*) FROM outbox_events", [], |row| row.get(0)).step(STEP);
     estimate.map_or_else(count, Ok).map(i64::unsigned_abs)
 }
