@@ -84,6 +84,10 @@ fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
     render::with_exit(findings::show(&findings, Format::new(json, true)), exit)
 }
 
+fn is_daemon_running(context: &Context) -> bool {
+    !matches!(context.send(&Request::Status), RequestOutcome::NoDaemon)
+}
+
 /// Makes sure that no daemon uses the database while its tables or its file are removed.
 ///
 /// A daemon of tenants keeps serving the others, and leaves this file closed for as long as the returned lock is held.
@@ -92,7 +96,7 @@ fn exclude_daemon(context: &Context) -> Result<Option<ExclusiveLock>, CliError> 
     if context.config().tenant.is_some() {
         return Ok(path.exists().then(|| ExclusiveLock::acquire(path)).transpose()?);
     }
-    if matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) {
+    if !is_daemon_running(context) {
         return Ok(None);
     }
     let message = format!("a daemon is running on {}; nothing was changed", path.display());

@@ -9,6 +9,8 @@ use crate::cli::context::Context;
 use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::uninstall::{self, UnappliedEvents, UninstallPlan};
+use outboxd_capture::inline::declared;
+use outboxd_core::maintenance::direct;
 use outboxd_event::text::count_with;
 use outboxd_store::schema::ddl;
 use outboxd_store::suggest;
@@ -46,6 +48,9 @@ struct OwedEvents {
 
 pub(super) fn uninstall(context: &Context, yes: bool, force: bool) -> Result<Uninstalled, CliError> {
     crate::cli::capture::require_read_only_applied(context)?;
+    if yes {
+        refuse_declared_tenant(context)?;
+    }
     let _lock = yes.then(|| super::exclude_daemon(context)).transpose()?;
     let UninstallPlan {
         removes,
@@ -73,6 +78,24 @@ pub(super) fn uninstall(context: &Context, yes: bool, force: bool) -> Result<Uni
         database,
         captured_file,
     })
+}
+
+/// A running daemon would take the file for a new tenant, install the outbox again and send every row.
+fn refuse_declared_tenant(context: &Context) -> Result<(), CliError> {
+    if context.config().tenant.is_none() || !super::is_daemon_running(context) {
+        return Ok(());
+    }
+    // The command reports a file that cannot be read.
+    let tables = direct::read(context.database(), declared::declared_tables).unwrap_or_default();
+    let Some(table) = tables.first() else { return Ok(()) };
+    let path = context.database().display();
+    let message = format!(
+        "the running daemon would add the outbox to {path} again, because the table {table} is declared; nothing was \
+         changed"
+    );
+    let fix = "stop the daemon and try again; before the next start, move the file to a path that the tenants' pattern \
+        does not match";
+    Err(CliError::failure(message).fix(fix))
 }
 
 impl Uninstalled {

@@ -8,7 +8,9 @@ use rusqlite::Connection;
 use serde_json::json;
 
 use super::{World, eventually, last_row, s};
-use crate::support::{await_status, open, query_i64, query_string, run, run_json};
+use crate::support::{
+    assert_contains, await_outbox, await_status, open, query_i64, query_string, run, run_expecting, run_json,
+};
 
 pub(super) fn execute(file: &Path, sql: &str) {
     let conn = Connection::open(file).expect("open database");
@@ -138,6 +140,22 @@ fn new_tenant_file_is_initialized_only_if_it_has_a_declared_table() {
     execute(&tenants.path("acme"), "DELETE FROM orders");
     await_subjects(&world, &node, &["events.acme.orders.1.deleted", "events.acme.orders.1.snapshot"]);
     assert!(std::fs::read(tenants.path("other")).expect("read file") == untouched);
+}
+
+#[test]
+fn tenant_with_a_declared_table_is_not_uninstalled_beside_the_daemon() {
+    let world = World::new();
+    let mut node = world.bare_node("saas");
+    let tenants = Tenants::configure(&mut node, FLAT).expect("configure tenants");
+    let file = tenants.path("acme");
+    execute(&file, "CREATE TABLE orders (id INTEGER PRIMARY KEY); INSERT INTO orders VALUES (1)");
+    node.set("capture.tables", vec!["orders"]).start().expect("start daemon");
+    await_outbox(&file, "published", 1..=1, s(60));
+    let refusal = run_expecting(&node, "db uninstall --tenant acme --yes", 1);
+    assert_contains(&refusal, &["the table orders is declared", "stop the daemon"]);
+    node.stop(s(60)).expect("stop daemon");
+    run(&node, "db uninstall --tenant acme --yes");
+    assert_eq!(query_i64(&file, "SELECT count(*) FROM sqlite_master WHERE name <> 'sqlite_sequence'"), 1);
 }
 
 #[test]
