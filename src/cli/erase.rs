@@ -19,8 +19,9 @@ use crate::control::erase::{self, CHANGE_LOG, EMIT_TABLE, EraseFrontEnd, EraseOr
 use crate::control::protocol::Request;
 use crate::nats::erase::Eraser;
 use crate::telemetry::humanize::{abridged, count_with};
-use outboxd_admin::erase::{AggregateName, PLACES, empty_wal};
+use outboxd_admin::erase::{PLACES, empty_wal};
 use outboxd_core::maintenance::direct;
+use outboxd_event::AggregateName;
 use outboxd_store::outbox::submit::SubjectRule;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::wal::TruncateResult;

@@ -21,14 +21,13 @@ use crate::ports::{FoundMessages, MessageSearch, StreamEraser};
 use outboxd_admin::dev;
 use outboxd_admin::erase::reassigned::ReassignedRow;
 use outboxd_admin::erase::{
-    AggregateName, Aggregates, EraseProgress, EraseStep, ErasureScope, Inventory, Publications, Undelivered,
-    empty_wal_beside_capture,
+    Aggregates, EraseProgress, EraseStep, ErasureScope, Inventory, Publications, Undelivered, empty_wal_beside_capture,
 };
 use outboxd_capture as capture;
 use outboxd_capture::external::erase::emitted_rows::EmittedRows;
 use outboxd_capture::external::erase::logged_rows::LoggedRows;
 use outboxd_capture::inline::reconcile::{self, Uncommitted};
-use outboxd_event::Seq;
+use outboxd_event::{AggregateName, Seq};
 use outboxd_store::outbox::generation;
 use outboxd_store::outbox::submit::SubjectRule;
 use outboxd_store::sqlite::error::{StoreError, chain};

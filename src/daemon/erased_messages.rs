@@ -16,9 +16,10 @@ use crate::database::writer::JobKind;
 use crate::nats::JetStream;
 use crate::ports::{EraserError, FoundMessages, MessageSearch, StreamEraser};
 use crate::telemetry::shared_status::{ReturnedMessages, SharedDatabaseStatus};
+use outboxd_admin::erase::Publications;
 use outboxd_admin::erase::deletions::RestoredDeletion;
 use outboxd_admin::erase::stream::{self, ERASURE_CHECK, ErasureCheck, Erasures};
-use outboxd_admin::erase::{AggregateName, Publications};
+use outboxd_event::AggregateName;
 use outboxd_store::outbox::submit::SubjectRule;
 use outboxd_store::sqlite::error::{StoreError, chain};
 

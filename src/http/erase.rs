@@ -15,7 +15,7 @@ use crate::http::events::ingest_problem;
 use crate::http::operate::{self, AuditActor, HttpFrontEnd, unprocessable};
 use crate::http::problem::Problem;
 use crate::http::response::{Json, JsonResult};
-use outboxd_admin::erase::AggregateName;
+use outboxd_event::AggregateName;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::wal::TruncateResult;
 

@@ -8,6 +8,7 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::todo, clippy::unimplemented))]
 
+mod aggregate_name;
 pub mod backoff;
 pub mod derived_id;
 pub mod envelope;
@@ -30,6 +31,8 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
+
+pub use aggregate_name::AggregateName;
 
 /// Milliseconds since the Unix epoch. All times of the system clock have this type.
 pub type Millis = i64;

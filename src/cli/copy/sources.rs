@@ -7,10 +7,10 @@ use crate::cli::CliError;
 use crate::cli::context::{self, Context};
 use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
+use outboxd_capture::inline::reconcile::inbound;
 use outboxd_copy::handler::sources::{self, SourceRows};
 use outboxd_core::maintenance::direct;
 use outboxd_store::outbox::audit;
-use outboxd_store::schema::captures;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
 
@@ -25,8 +25,7 @@ pub(super) struct SourceReport {
 /// Removes the rows of a source, or moves them `to` another name.
 pub(super) fn change(context: &Context, name: &str, to: Option<&str>, dry_run: bool) -> Result<SourceReport, CliError> {
     let change = |tx: &Transaction<'_>| {
-        outboxd_capture::inline::reconcile::inbound::track(tx)?;
-        let tables = captures::suppressed(tx, || {
+        let tables = inbound::without_events(tx, || {
             to.map_or_else(|| sources::remove(tx, name), |to| sources::relabel(tx, name, to))
         })?;
         let verb = if to.is_some() { "copy move" } else { "copy remove" };

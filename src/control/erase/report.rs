@@ -8,8 +8,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::telemetry::humanize::{count, count_with};
-use outboxd_admin::erase::{AggregateName, Aggregates, PLACES, Undelivered};
-use outboxd_event::AggregateKey;
+use outboxd_admin::erase::{Aggregates, PLACES, Undelivered};
+use outboxd_event::{AggregateKey, AggregateName};
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
 

@@ -6,13 +6,13 @@ use serde::Serialize;
 use super::outcome::RowId;
 use super::{RowOutcome, RowState};
 use crate::control::protocol;
+use outboxd_capture::inline::reconcile::inbound;
 use outboxd_copy::TableCopier;
 use outboxd_event::Millis;
 use outboxd_inbox::commands::dead_letters;
 use outboxd_inbox::handlers::inboxes::Inboxes;
 use outboxd_inbox::store::messages;
 use outboxd_store::outbox::{audit, operations};
-use outboxd_store::schema::captures;
 use outboxd_store::sqlite::error::{Result, StoreError, chain};
 
 pub(super) fn retry(
@@ -30,9 +30,8 @@ pub(super) fn retry(
         let retried = dead_letters::retry(tx, inboxes, id, now)?;
         audit_retry(tx, actor, RowOutcome::new(id, retried.state.into(), retried.detail))
     };
-    outboxd_capture::inline::reconcile::inbound::track(tx)?;
     // This wraps the whole list, because an error that escapes from it must abort the transaction.
-    captures::suppressed(tx, || for_each(tx, ids, retry_one))
+    inbound::without_events(tx, || for_each(tx, ids, retry_one))
 }
 
 pub(super) fn discard(tx: &Transaction<'_>, actor: &str, ids: &[i64], reason: &str) -> Result<Vec<RowOutcome>> {

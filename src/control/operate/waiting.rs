@@ -6,13 +6,13 @@ use rusqlite::{Connection, Transaction};
 
 use super::dead_letters::{audit_discard, audit_retry};
 use super::{RowOutcome, RowState};
+use outboxd_capture::inline::reconcile::inbound;
 use outboxd_copy::TableCopier;
 use outboxd_event::Millis;
 use outboxd_event::limits::INBOX_SHORT_TRANSACTION_TIME;
 use outboxd_inbox::commands::browse::WaitingId;
 use outboxd_inbox::commands::waiting;
 use outboxd_inbox::handlers::inboxes::Inboxes;
-use outboxd_store::schema::captures;
 use outboxd_store::sqlite::error::{Result, StoreError, chain};
 
 /// Leaves an event that does not exist, so that the others proceed.
@@ -40,8 +40,7 @@ pub(super) fn retry(
     let started = Instant::now();
     let in_time =
         ids.iter().enumerate().take_while(|(index, _)| *index == 0 || started.elapsed() < INBOX_SHORT_TRANSACTION_TIME);
-    outboxd_capture::inline::reconcile::inbound::track(tx)?;
-    captures::suppressed(tx, || in_time.map(|(_, id)| or_left(*id, retry_one(*id))).collect())
+    inbound::without_events(tx, || in_time.map(|(_, id)| or_left(*id, retry_one(*id))).collect())
 }
 
 pub(super) fn discard(

@@ -6,9 +6,9 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use super::places::Eraser;
-use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, inbound};
+use super::{Aggregates, ERASE, FIND, Inventory, inbound};
 use outboxd_event::jetstream::inbound::InboundMessage;
-use outboxd_event::{AggregateKey, Seq};
+use outboxd_event::{AggregateKey, AggregateName, Seq};
 use outboxd_inbox::store::columns;
 use outboxd_store::outbox::audit;
 use outboxd_store::sqlite::error::{Result, Step};

@@ -27,7 +27,6 @@ pub mod stream;
 mod type_names;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -40,7 +39,7 @@ pub use outbound::Publications;
 use outboxd_capture as capture;
 use outboxd_capture::external::erase::emitted_rows;
 use outboxd_capture::external::restore::returned;
-use outboxd_event::{AggregateKey, Seq};
+use outboxd_event::{AggregateKey, AggregateName, Seq};
 use outboxd_store::outbox::{generation, versions};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
@@ -53,41 +52,6 @@ pub use places::PLACES;
 
 const FIND: &str = "find the data of an aggregate";
 const ERASE: &str = "erase the data of an aggregate";
-
-/// An aggregate, written as `TYPE/ID`. In the type, a slash is written as `%2F` and a percent sign as `%25`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
-pub struct AggregateName(pub AggregateKey);
-
-impl std::str::FromStr for AggregateName {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parts = text.split_once('/').filter(|(kind, id)| !kind.is_empty() && !id.is_empty());
-        let (kind, id) = parts.ok_or("an aggregate must be written as TYPE/ID, such as users/42")?;
-        Ok(Self(AggregateKey::new(&kind.replace("%2F", "/").replace("%2f", "/").replace("%25", "%"), id)))
-    }
-}
-
-impl TryFrom<String> for AggregateName {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
-
-impl From<AggregateName> for String {
-    fn from(name: AggregateName) -> Self {
-        name.to_string()
-    }
-}
-
-impl fmt::Display for AggregateName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.0.kind.replace('%', "%25").replace('/', "%2F"), &*self.0.id)
-    }
-}
 
 /// The aggregates to erase.
 pub type Aggregates = BTreeSet<AggregateKey>;

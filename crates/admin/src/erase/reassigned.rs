@@ -9,7 +9,7 @@ use rusqlite::{Connection, Transaction, params_from_iter};
 use serde::{Deserialize, Serialize};
 
 use super::related::{References, RelatedRow, read_source};
-use super::{AggregateName, ERASE, FIND};
+use super::{ERASE, FIND};
 use outboxd_capture::backfill::BackfillKind;
 use outboxd_capture::external::restore::returned::tombstone;
 use outboxd_capture::inline::backfill;
@@ -17,7 +17,7 @@ use outboxd_capture::plan::column;
 use outboxd_capture::published::PublishedTable;
 use outboxd_capture::row_lookup::{RowLookup, as_in_event};
 use outboxd_capture::{self as capture, Captures, cursor};
-use outboxd_event::AggregateKey;
+use outboxd_event::{AggregateKey, AggregateName};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::sql_text::quote;
 use outboxd_store::sqlite::statements::CachedStatements;

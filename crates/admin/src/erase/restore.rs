@@ -9,9 +9,10 @@ use rusqlite::{Connection, Transaction};
 
 use super::audit_log::{ErasureRecord, VERB};
 use super::places::Eraser;
-use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, deletions, outbound, stream};
+use super::{Aggregates, ERASE, FIND, Inventory, PLACES, deletions, outbound, stream};
 use outboxd_capture::external::restore::returned::tombstone;
 use outboxd_capture::inline::reconcile::requests;
+use outboxd_event::AggregateName;
 use outboxd_event::text::count;
 use outboxd_store::outbox::audit::{self, AuditEntry};
 use outboxd_store::outbox::{destinations, subjects, versions};

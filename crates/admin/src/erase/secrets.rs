@@ -11,10 +11,10 @@ use bytes::Bytes;
 use rusqlite::{Connection, Transaction};
 use serde_json::Value;
 
-use super::{AggregateName, columns, deletions};
+use super::{columns, deletions};
 use outboxd_capture::inline::screen::{self, Screen, SecretColumns};
 use outboxd_capture::secrets::rows::Omitted;
-use outboxd_event::{PendingEvent, Seq};
+use outboxd_event::{AggregateName, PendingEvent, Seq};
 use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::outbox::rows::{self, HasEvents};
 use outboxd_store::schema::meta;

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::audit_log::{ErasureRecord, UNFINISHED, VERB};
 use super::deletions::RestoredDeletion;
-use super::{AggregateName, Aggregates, FIND, deletions};
+use super::{Aggregates, FIND, deletions};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::stored_event::StoredEvent;
 use outboxd_event::text::count;
-use outboxd_event::{AggregateKey, Millis, time};
+use outboxd_event::{AggregateKey, AggregateName, Millis, time};
 use outboxd_store::outbox::audit;
 use outboxd_store::schema::meta::{self, Cache, Key};
 use outboxd_store::sqlite::error::{Result, Step};

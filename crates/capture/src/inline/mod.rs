@@ -10,6 +10,7 @@
 //! | `install`, `recover` | Create the triggers, and recover a record that was lost |
 //! | `declared` | Apply the captures that the configuration declares |
 //! | `withholding`, `screen` | Decide which columns `capture add` withholds, and find secrets in events |
+//! | `payload` | Read the rows in an event |
 //! | `backfill` | Write an event for every existing row |
 //! | `reconcile` | Keep a hash of each row, and write events for the rows that changed without one |
 //! | `views` | Describe the captures for the dashboard and for copies |
@@ -25,6 +26,7 @@ mod emit;
 pub mod health;
 pub(crate) mod install;
 mod installed;
+mod payload;
 pub mod reconcile;
 pub(super) mod record;
 mod recover;

@@ -3,20 +3,15 @@
 //! A trigger cannot apply the [rules](crate::common::secrets::rows). The relay therefore checks each event
 //! that it has read, and has the secrets removed by `erase::secrets` before it sends the event.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
-
 use foldhash::HashMap;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Transaction};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::Value;
 use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
+use super::payload::{CapturedChange, Metadata, Object, Text};
 use super::record::{self, Record};
-use crate::common::plan::Image;
 use crate::common::secrets::SecretRules;
 use crate::common::secrets::name_lookup::NameLookup;
 use crate::common::secrets::rows::{self, Omitted, RowRules, UnsentName};
@@ -62,8 +57,8 @@ impl<'a> Screen<'a> {
             self.rules.insert(aggregate_type.into(), rules);
         }
         let Some(rules) = &self.rules[aggregate_type] else { return Ok(None) };
-        // The application can write events of the same type, which have no `capture` member.
-        Ok(rules.judge(self.conn, &event.payload).unwrap_or_default())
+        let change = str::from_utf8(&event.payload).ok().and_then(CapturedChange::parse);
+        Ok(change.and_then(|change| rules.judge(self.conn, change)))
     }
 }
 
@@ -80,38 +75,14 @@ fn find_record(conn: &Connection, aggregate_type: &str) -> Result<Option<Record>
     Ok(candidates.into_iter().filter_map(parse).find(|(_, spec)| spec.aggregate_type == aggregate_type))
 }
 
-/// A JSON string, which is copied only if it has escapes.
-#[derive(Deserialize, PartialEq, Eq, PartialOrd, Ord)]
-struct JsonText<'a>(#[serde(borrow)] Cow<'a, str>);
-
-type JsonObject<'a> = BTreeMap<JsonText<'a>, &'a RawValue>;
-
-#[derive(Deserialize)]
-struct CapturedPayload<'a> {
-    #[serde(borrow)]
-    data: JsonObject<'a>,
-    capture: CaptureMember,
-}
-
-#[derive(Deserialize)]
-struct CaptureMember {
-    /// Distinguishes the member from one of the same name in an application's own event.
-    #[serde(rename = "table")]
-    _table: IgnoredAny,
-    #[serde(default)]
-    image: Image,
-    #[serde(default)]
-    types: BTreeMap<String, String>,
-    omitted: Option<Vec<String>>,
-}
-
 /// The label and the value of each column in one image of a row.
 struct RowImage<'a>(Vec<(&'a str, SqlValue<'a>)>);
 
 impl<'a> RowImage<'a> {
-    fn decode(row: &'a JsonObject<'a>, types: &BTreeMap<String, String>) -> Self {
-        let column = |(JsonText(label), json): (&'a JsonText<'a>, &'a &RawValue)| {
-            let class = types.get(&**label).map(String::as_str);
+    /// `metadata` has the storage classes of `row`, if the event states them.
+    fn decode(row: &'a Object<'a>, metadata: Option<&Metadata<'_>>) -> Self {
+        let column = |(Text(label), json): (&'a Text<'a>, &'a &RawValue)| {
+            let class = metadata.and_then(|metadata| metadata.storage_class(label));
             Some((&**label, SqlValue::decode(json.get(), class)?))
         };
         Self(row.iter().filter_map(column).collect())
@@ -138,41 +109,24 @@ impl EventRules {
         Some(Self { rows: RowRules::of(table, spec, SecretRules::Current)?, lookup: NameLookup::of(table, spec) })
     }
 
-    fn judge(&self, conn: &Connection, payload: &[u8]) -> serde_json::Result<Option<Omitted>> {
-        let CapturedPayload { data, capture } = serde_json::from_slice(payload)?;
-        let (row, before) = split_images(data, capture.image)?;
-        let mut row = RowImage::decode(&row, &capture.types);
-        let mut before = RowImage::decode(&before, &BTreeMap::new());
+    fn judge(&self, conn: &Connection, change: CapturedChange<'_>) -> Option<Omitted> {
+        let CapturedChange { row, before, metadata } = change;
+        let mut row = RowImage::decode(&row, Some(&metadata));
+        let mut before = RowImage::decode(&before, None);
         let name = match &self.lookup {
-            Some(lookup) if capture.omitted.is_none() => lookup.find(conn, row.columns()),
+            Some(lookup) if metadata.omitted.is_none() => lookup.find(conn, row.columns()),
             _ => UnsentName::None,
         };
         row.guess_blobs();
         before.guess_blobs();
         let mut omitted = self.rows.judge_change(row.columns(), before.columns(), name);
         if omitted.is_empty() && name == UnsentName::None {
-            return Ok(None);
+            return None;
         }
         // These values were removed under earlier options, and stay listed.
-        omitted.before.extend(capture.omitted.unwrap_or_default());
-        Ok(Some(omitted))
+        omitted.before.extend(metadata.omitted.unwrap_or_default());
+        Some(omitted)
     }
-}
-
-/// Returns the row of an event, and the row before an update. The latter is empty if the event has only one row.
-fn split_images(data: JsonObject<'_>, image: Image) -> serde_json::Result<(JsonObject<'_>, JsonObject<'_>)> {
-    if image != Image::Both {
-        return Ok((data, JsonObject::new()));
-    }
-    let member = |name: &'static str| {
-        let json = data.get(&JsonText(name.into())).map_or("null", |json| json.get());
-        serde_json::from_str::<Option<JsonObject<'_>>>(json)
-    };
-    let before = member("before")?.unwrap_or_default();
-    Ok(match member("after")? {
-        Some(after) => (after, before),
-        None => (before, JsonObject::new()),
-    })
 }
 
 /// The columns of a table in which the first secret has been found.

@@ -131,18 +131,18 @@ pub(super) fn dismiss(tx: &Transaction<'_>, source: &str) -> Result<Vec<String>>
 ///
 /// With `alters`, the events of any reported source count, because that may be a former name of the same database.
 /// It may also be a stranger, so its report stays.
-pub(super) fn adopt(tx: &Transaction<'_>, copy: &CopiedTable, alters: bool) -> Result<()> {
+pub(super) fn require_resync(tx: &Transaction<'_>, copy: &CopiedTable, alters: bool) -> Result<()> {
     let sources = if alters { LEFT_OUT.list(tx)? } else { vec![copy.source.clone()] };
     for source in sources {
         let key = LEFT_OUT.of(&source);
         let Some(mut known) = key.get(tx)? else { continue };
-        let is_adopted = source == copy.source;
-        let stays_dismissed = known.is_dismissed && !is_adopted;
+        let is_copied_source = source == copy.source;
+        let stays_dismissed = known.is_dismissed && !is_copied_source;
         if stays_dismissed || !contains(&known.tables, &copy.table) {
             continue;
         }
         copy.set_divergence(tx, &Divergence::MissedEvents)?;
-        if !is_adopted {
+        if !is_copied_source {
             continue;
         }
         known.tables.retain(|table| !table.eq_ignore_ascii_case(&copy.table));

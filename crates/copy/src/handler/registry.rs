@@ -223,7 +223,7 @@ impl Registration {
             return Ok(Some(other));
         }
         if let Some(copy) = CopiedTable::find(tx, self.origin())? {
-            binding::adopt(tx, &copy, alters)?;
+            binding::require_resync(tx, &copy, alters)?;
         }
         Ok(None)
     }

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use outboxd_admin::erase::{self, AggregateName, Aggregates, EraseStep, Inventory, PLACES, Undelivered};
+use outboxd_admin::erase::{self, Aggregates, EraseStep, Inventory, PLACES, Undelivered};
 use outboxd_admin::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::direct;
-use outboxd_event::AggregateKey;
+use outboxd_event::{AggregateKey, AggregateName};
 use outboxd_inbox::example::idempotency::{self, StoredResponse};
 use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_relay::webhook::{operations as webhook_operations, store};

@@ -14,7 +14,7 @@ use std::collections::HashSet;
 use rusqlite::{Connection, Transaction};
 
 use crate::external::store::{self, CapturedFile, READ};
-use outboxd_event::AggregateKey;
+use outboxd_event::{AggregateKey, AggregateName};
 use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::statements::CachedStatements;
@@ -22,11 +22,6 @@ use tombstone::{RowStatus, Tombstone};
 
 /// The most rows that are listed.
 const LISTED: i64 = 100;
-
-/// Spells an aggregate as the audit log and `erase` do.
-fn name(AggregateKey { kind, id, .. }: &AggregateKey) -> String {
-    format!("{}/{id}", kind.replace('%', "%25").replace('/', "%2F"))
-}
 
 /// Reports each of the `ids` that the audit log shows as erased. The `ids` belong to rows that a comparison has found
 /// without a hash.
@@ -36,8 +31,8 @@ pub(crate) fn record(tx: &Transaction<'_>, aggregate_type: &str, ids: &[String])
     }
     let erased = tx.fetch_all("SELECT target FROM outboxd_audit WHERE verb = 'erase'", [], |row| row.get(0));
     let erased: HashSet<String> = erased.step(READ)?.into_iter().collect();
-    let aggregates = ids.iter().map(|id| AggregateKey::new(aggregate_type, id));
-    for aggregate in aggregates.filter(|aggregate| erased.contains(&name(aggregate))) {
+    let names = ids.iter().map(|id| AggregateName::new(aggregate_type, id));
+    for AggregateName(aggregate) in names.filter(|name| erased.contains(&name.to_string())) {
         report_by_id(tx, &aggregate)?;
     }
     Ok(())
@@ -62,15 +57,15 @@ pub(crate) fn report_by_id(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Re
 }
 
 pub(crate) fn report(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
-    meta::ERASED_ROW_RETURNED.of(name(aggregate)).set(tx)
+    meta::ERASED_ROW_RETURNED.of(AggregateName(aggregate.clone())).set(tx)
 }
 
 pub(crate) fn is_reported(conn: &Connection, aggregate: &AggregateKey) -> Result<bool> {
-    meta::ERASED_ROW_RETURNED.of(name(aggregate)).exists(conn)
+    meta::ERASED_ROW_RETURNED.of(AggregateName(aggregate.clone())).exists(conn)
 }
 
 pub fn forget(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
-    meta::ERASED_ROW_RETURNED.of(name(aggregate)).delete(tx)
+    meta::ERASED_ROW_RETURNED.of(AggregateName(aggregate.clone())).delete(tx)
 }
 
 pub fn list(conn: &Connection) -> Result<Vec<String>> {

@@ -2,9 +2,9 @@
 
 use super::baseline::{Cause, Comparison, KnownRow, Phase};
 use super::rows::{RowReader, StoredRow};
-use super::{Result, STEP, Session, erased};
+use super::{Result, STEP, Session};
 use crate::common::plan::TriggerPlan;
-use outboxd_event::Seq;
+use outboxd_event::{AggregateName, Seq};
 use outboxd_store::sqlite::error::{Step, StoreError, chain};
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::values::as_text;
@@ -112,7 +112,7 @@ impl TableComparison<'_> {
             return Ok(());
         }
         file.execute_cached(SEE, (self.index, &row.id, self.pass))?;
-        let name = erased::name(&self.plan.aggregate_type, &as_text(row.id.as_value()));
+        let name = AggregateName::new(&self.plan.aggregate_type, &as_text(row.id.as_value())).to_string();
         if !self.session.may_be_erased(&name, known.filter(|known| known.exists).map(|known| known.seq))? {
             let key = serde_json::to_string(&row.key_values).expect("values have a JSON form");
             file.execute_cached(OWE, (self.index, &row.id, key))?;

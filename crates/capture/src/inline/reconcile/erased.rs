@@ -7,16 +7,11 @@
 use twox_hash::XxHash64;
 
 use super::{Result, STEP, Session};
-use outboxd_event::Seq;
+use outboxd_event::{AggregateName, Seq};
 use outboxd_store::outbox::generation;
 use outboxd_store::sqlite::error::Step;
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::values::text;
-
-/// Spells an aggregate as the audit log and `erase` do.
-pub(super) fn name(aggregate_type: &str, id: &str) -> String {
-    format!("{}/{id}", aggregate_type.replace('%', "%25").replace('/', "%2F"))
-}
 
 fn hash(name: &str) -> i64 {
     XxHash64::oneshot(0, name.as_bytes()).cast_signed()
@@ -43,11 +38,10 @@ impl Session<'_> {
         let erasures: Vec<(String, String, Seq)> = self.conn.fetch_all(ERASURES, [after, end], read).step(STEP)?;
         for (target, at, seq) in erasures {
             self.baseline.file.execute_cached(RECORD, (hash(&target), at, seq))?;
-            for (index, saved) in self.baseline.header.captures() {
-                let Some(id) = target.strip_prefix(&name(&saved.aggregate_type, "")) else { continue };
-                for sql in FORGET {
-                    self.baseline.file.execute_cached(sql, (index, id))?;
-                }
+            let Ok(AggregateName(aggregate)) = target.parse() else { continue };
+            let Some(index) = self.baseline.header.find(&aggregate.kind) else { continue };
+            for sql in FORGET {
+                self.baseline.file.execute_cached(sql, (index, aggregate.id.as_str()))?;
             }
         }
         Ok(())

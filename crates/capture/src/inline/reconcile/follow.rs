@@ -7,8 +7,8 @@ use super::baseline::{Cause, KnownRow};
 use super::inbound::InboundChanges;
 use super::requests::{LostChange, Record};
 use super::rows::{Members, RowReader, StoredRow};
-use super::{Result, STEP, Session, erased};
-use outboxd_event::Seq;
+use super::{Result, STEP, Session};
+use outboxd_event::{AggregateName, Seq};
 use outboxd_store::outbox::delivered::delivered_seq;
 use outboxd_store::outbox::{generated_source, generation, origin};
 use outboxd_store::schema::meta::{self, Family};
@@ -278,7 +278,7 @@ impl Session<'_> {
         let (change, seq) = LostChange::decode(row.value);
         self.baseline.header.capture(index).require_comparison(Cause::Restore);
         if change == LostChange::Erased {
-            self.record_lost_erasure(&erased::name(aggregate_type, &row.id_text), seq)?;
+            self.record_lost_erasure(&AggregateName::new(aggregate_type, &row.id_text).to_string(), seq)?;
         }
         if seq <= self.baseline.header.lost_until {
             return Ok(());

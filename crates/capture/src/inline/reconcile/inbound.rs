@@ -12,7 +12,7 @@ use crate::common::plan::TriggerPlan;
 use crate::inline::drift::{Drift, Initiator};
 use crate::inline::record::recorded;
 use outboxd_event::Seq;
-use outboxd_store::schema::{self, meta};
+use outboxd_store::schema::{self, captures, meta};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::sql_text::{literal, quote};
 use outboxd_store::sqlite::statements::CachedStatements;
@@ -38,7 +38,17 @@ pub struct InboundChanges {
     pub(super) seq: Seq,
 }
 
-/// Prepares the connection for work that runs with the captures [suppressed](outboxd_store::schema::captures::suppressed).
+/// Runs `work` for the inbox: its changes have no events, and no comparison sends them.
+///
+/// # Errors
+/// Returns the error of `work`. The caller must then roll back.
+pub fn without_events<T>(tx: &Transaction<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    track(tx)?;
+    captures::suppressed(tx, work)
+}
+
+/// Prepares the connection for a job of the inbox, which [suppresses](captures::suppressed) the captures only when it has
+/// something to write. Other callers use [`without_events`].
 pub fn track(tx: &Transaction<'_>) -> Result<()> {
     const TRIGGERS: &str = "SELECT name FROM temp.sqlite_master WHERE type = 'trigger' AND name GLOB ?1 || '*'";
     // The temporary database remembers the schema version that its triggers are for, and is rolled back with them.

@@ -1,21 +1,17 @@
 //! Renders stored rows as their triggers would, so that they can be compared with events.
 
-use std::borrow::Cow;
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Row, params_from_iter};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use crate::common::cursor::{key_order, rows_with_key};
 use crate::common::metadata::row_types;
 use crate::common::plan::{Image, TriggerPlan, split_id};
 use crate::common::row_lookup::RowLookup;
+use crate::inline::payload::{CapturedChange, Metadata, Object, Text};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::sql_text::quote;
 use outboxd_store::sqlite::sql_value::OwnedValue;
@@ -29,54 +25,23 @@ const STEP: &str = "read the rows of a captured table";
 const CHUNK_ROWS: usize = 1_024;
 const CHUNK_TIME: Duration = Duration::from_millis(20);
 
-/// A JSON string, which is copied only if it has escapes.
-#[derive(Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
-struct Label<'a>(#[serde(borrow)] Cow<'a, str>);
-
-/// The members of a JSON object, unparsed, so that no number is rounded.
-type Object<'a> = BTreeMap<Label<'a>, &'a RawValue>;
-
-#[derive(Deserialize)]
-struct Payload<'a> {
-    #[serde(borrow)]
-    data: Object<'a>,
-    #[serde(borrow)]
-    capture: CaptureMember<'a>,
-}
-
-#[derive(Debug, Deserialize)]
-struct CaptureMember<'a> {
-    #[serde(borrow)]
-    key: Vec<Label<'a>>,
-    #[serde(default)]
-    image: Image,
-    #[serde(borrow, default)]
-    types: Object<'a>,
-    #[serde(default)]
-    omitted: Vec<IgnoredAny>,
-}
-
 /// The columns of a row in an event.
 #[derive(Debug)]
 pub(super) struct Members<'a> {
     values: Object<'a>,
-    capture: CaptureMember<'a>,
+    metadata: Metadata<'a>,
 }
 
 impl<'a> Members<'a> {
     /// Returns the row in the payload of an event, or `None` if no capture has written the event.
     pub(super) fn of_event(payload: &'a str) -> Option<Self> {
-        let Payload { mut data, capture } = serde_json::from_str(payload).ok()?;
-        if capture.image == Image::Both {
-            let image = |name: &'static str| serde_json::from_str(data.get(&Label(name.into()))?.get()).ok();
-            data = image("after").or_else(|| image("before"))?;
-        }
-        Some(Self { values: data, capture })
+        let CapturedChange { row, metadata, .. } = CapturedChange::parse(payload)?;
+        Some(Self { values: row, metadata })
     }
 
     /// Returns whether the event has every published column.
     pub(super) fn is_whole(&self) -> bool {
-        self.capture.image != Image::Key && self.capture.omitted.is_empty()
+        self.metadata.image != Image::Key && self.metadata.omitted.as_ref().is_none_or(Vec::is_empty)
     }
 
     /// Returns the hash of the row. The hash ignores the order of the columns, and the columns that are NULL. Adding an
@@ -86,15 +51,15 @@ impl<'a> Members<'a> {
     }
 
     fn hash_of(&self, is_wanted: impl Fn(&str) -> bool) -> i64 {
-        let members = self.values.iter().chain(&self.capture.types).map(|(Label(name), value)| (&**name, value.get()));
+        let members = self.values.iter().chain(&self.metadata.types).map(|(Text(name), value)| (&**name, value.get()));
         hash(members.filter(|(name, value)| *value != "null" && is_wanted(name)))
     }
 
     /// Returns a JSON object with the key's columns, followed by a line feed and their entries in `types`. Returns `None`
     /// if one of the columns is missing.
     pub(super) fn select(&self) -> Option<String> {
-        let member = |of: &Object<'a>, name: &Label<'a>| Some(format!("{}:{}", Value::from(&*name.0), of.get(name)?));
-        let CaptureMember { key, types, .. } = &self.capture;
+        let member = |of: &Object<'a>, name: &Text<'a>| Some(format!("{}:{}", Value::from(&*name.0), of.get(name)?));
+        let Metadata { key, types, .. } = &self.metadata;
         let values: Vec<String> = key.iter().map(|name| member(&self.values, name)).collect::<Option<_>>()?;
         let types: Vec<String> = key.iter().filter_map(|name| member(types, name)).collect();
         Some(key_text(&values, &types))

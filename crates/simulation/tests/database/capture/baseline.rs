@@ -10,7 +10,6 @@ use outboxd_capture::inline::reconcile::{self, JobProgress, Next, StepSettings, 
 use outboxd_event::AggregateKey;
 use outboxd_event::jetstream::stored_event::StoredEvent;
 use outboxd_store::outbox::{audit, reconcile::mark_as_backup};
-use outboxd_store::schema::captures;
 use outboxd_store::sqlite::error::Step;
 use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner};
@@ -77,8 +76,7 @@ impl TestDb {
 
     fn as_inbox(&self, sql: &str) {
         let apply = |tx: &rusqlite::Transaction<'_>| {
-            inbound::track(tx)?;
-            captures::suppressed(tx, || self.conn.execute_batch(sql).step("apply an event"))
+            inbound::without_events(tx, || self.conn.execute_batch(sql).step("apply an event"))
         };
         in_transaction(&self.conn, apply).unwrap();
     }

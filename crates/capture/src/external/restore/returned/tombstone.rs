@@ -7,12 +7,11 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use super::history::History;
-use super::name;
 use crate::external::log::layout::Layout;
 use crate::external::log::row::{ABSENT, Row};
 use crate::external::restore::restored;
 use crate::external::store::{self, CapturedFile, READ};
-use outboxd_event::{AggregateKey, Millis};
+use outboxd_event::{AggregateKey, AggregateName, Millis};
 use outboxd_store::schema::meta::{self, Family, Json};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::statements::CachedStatements;
@@ -55,11 +54,11 @@ fn checksum(hash: i64) -> u32 {
 
 impl Tombstone {
     pub(crate) fn read(conn: &Connection, aggregate: &AggregateKey) -> Result<Option<Self>> {
-        TOMBSTONES.of(name(aggregate)).get(conn)
+        TOMBSTONES.of(AggregateName(aggregate.clone())).get(conn)
     }
 
     fn write(&self, tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
-        TOMBSTONES.of(name(aggregate)).set(tx, self)
+        TOMBSTONES.of(AggregateName(aggregate.clone())).set(tx, self)
     }
 
     /// Adds the row's current state to the erased states, so that no later event carries this state.
@@ -203,7 +202,9 @@ pub fn carry_over(
     }
     let mut tombstone = match (Tombstone::read(replaced, aggregate), stored_hash(replaced, aggregate)) {
         (Ok(Some(tombstone)), _) => tombstone,
-        (Err(StoreError::Unreadable(_)), _) => return TOMBSTONES.of(name(aggregate)).copy(backup, replaced),
+        (Err(StoreError::Unreadable(_)), _) => {
+            return TOMBSTONES.of(AggregateName(aggregate.clone())).copy(backup, replaced);
+        }
         // An earlier release has erased the row, or the replaced database is damaged.
         (_, Ok(None)) => Tombstone { version, columns: published_columns(backup, aggregate)?, ..Tombstone::default() },
         (_, Ok(Some(_)) | Err(_)) => return Ok(()),
