@@ -81,8 +81,8 @@ impl Comparer<'_> {
         let mut differences = Vec::new();
         if !equal {
             differences.extend(source.tables().read(|tables| plan.obstacles(tables, receiver))?);
-            differences.extend(plan.other_sources(&source.identity.source, receiver)?);
         }
+        differences.extend(plan.other_sources(&source.identity.source, receiver)?);
         // An event that has arrived during the comparison can still explain a difference.
         let backlog = if equal || before == CopyBacklog::default() {
             CopyBacklog::read(&source.outbox, receiver)?
@@ -115,7 +115,7 @@ pub(super) struct CompareReport {
     pub(super) source_name: Option<String>,
     pub(super) tables: Vec<TableComparison>,
     backlog: CopyBacklog,
-    /// What keeps a copy that differs from becoming equal.
+    /// What keeps the copy from becoming equal, or from staying equal.
     differences: Vec<TableDifference>,
     pub(super) not_compared: Vec<Omission>,
     /// The copy knows that waiting does not make it equal.
@@ -174,7 +174,8 @@ impl CompareReport {
         let behind = places.into_iter().filter(|(events, _)| *events > 0);
         let lines: Vec<String> = behind.map(|(events, place)| format!("{} {place}", count(events, "event"))).collect();
         if !self.differences.is_empty() {
-            return [lines, vec![format!("to make the copy equal, run `{alter}`, and then `{resync}`")]].concat();
+            let goal = if self.equal { "follow this database" } else { "equal" };
+            return [lines, vec![format!("to make the copy {goal}, run `{alter}`, and then `{resync}`")]].concat();
         }
         if !lines.is_empty() && !self.has_diverged {
             return lines;

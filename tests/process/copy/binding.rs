@@ -42,8 +42,9 @@ fn second_application_is_left_out_and_a_renamed_source_is_adopted() {
 
     shop.stop(s(30)).expect("stopped");
     shop.set("source", "store").write_config().expect("written");
-    execute(&shop, "DELETE FROM people WHERE id = 1");
     shop.start().expect("up");
+    await_comparison(&copy, SHOP, "to make the copy follow this database");
+    execute(&shop, "DELETE FROM people WHERE id = 1");
     await_left_out(&copy, "store");
     await_comparison(&copy, SHOP, "--alter");
     assert!(run(&copy, &format!("copy init {SHOP}")).contains("a copy of the source shop"));

@@ -206,7 +206,11 @@ pub fn remove(tx: &Transaction<'_>, name: &str) -> Result<Vec<SourceRows>> {
 /// `to` is another source.
 pub fn relabel(tx: &Transaction<'_>, from: &str, to: &str) -> Result<Vec<SourceRows>> {
     state::create_tables(tx)?;
-    require_one_source(from, &names::current_sources(tx, from)?, &[])?;
+    let current = names::current_sources(tx, from)?;
+    // The name is not ambiguous if the events of the source that has it already carry the new name.
+    let is_renamed = current.first().map_or(Ok(true), |source| names::has_name(tx, source, to))?;
+    let earlier = if is_renamed { Vec::new() } else { names::earlier_sources(tx, from)? };
+    require_one_source(from, &current, &earlier)?;
     for_each_partition(tx, from, |partition| move_rows(tx, partition, to))
 }
 

@@ -9,6 +9,7 @@ use outboxd_inbox::types::{HandlerAction, TableTarget};
 use super::deployment::Deployment;
 use super::{Receiver, Site, tick};
 use crate::capture::kinds::Kind;
+use crate::support::in_transaction;
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, v)";
 
@@ -169,6 +170,8 @@ fn renamed_tenant_whose_name_was_reused_gets_its_rows_back() {
     let mut old = source("old");
     hub.apply(&of_tenant("acme", old.change("INSERT INTO t VALUES (1, 'old'), (2, 'old')")));
     hub.apply(&of_tenant("acme", source("new").change("INSERT INTO t VALUES (1, 'new')")));
+    let late = in_transaction(&hub.site.conn, |tx| sources::relabel(tx, "acme", "inc")).unwrap_err().to_string();
+    assert!(late.contains("several databases have had the name acme"), "{late}");
     hub.site.write(|tx| sources::relabel(tx, "old", "inc"));
     hub.apply(&of_tenant("inc", old.change("DELETE FROM t WHERE id = 2")));
     assert_eq!(rows(&hub), ["acme 1 new", "inc 1 old"]);
