@@ -40,6 +40,7 @@ use outboxd_store::sqlite::lock_file::LeaderLock;
 use outboxd_store::sqlite::lock_file::sent::SentLog;
 use outboxd_store::sqlite::locks::LockInspector;
 use outboxd_store::sqlite::orphaned_wal;
+use outboxd_store::suggest;
 
 /// A temporary copy of a backup, next to the database and ready to replace it. It is deleted if dropped without being
 /// installed.
@@ -84,7 +85,7 @@ impl PreparedRestore {
         let backup::BackupReport { events, notes, .. } = backup::copy_backup(backup, &file, &database)?;
         let mut candidate = Self { database, file, events, notes, has_later_events: false, is_merged: false, lock };
         let mut opened = connection::open(&candidate.file, Access::Write, &ConnectionSettings::default())?;
-        upgrade::upgrade_without_backup(&mut opened.conn, backup)?;
+        upgrade::upgrade_without_backup(&mut opened.conn, backup).map_err(explain_missing_tables)?;
         let replaced = open_replaced(&candidate.database);
         // Keep the database's current pause, not the backup's.
         if let Some(Ok(pause)) = replaced.as_ref().map(pause::read) {
@@ -196,6 +197,18 @@ impl PreparedRestore {
         })?;
         Ok(kept)
     }
+}
+
+/// The usual advice would initialize the database, not the backup.
+fn explain_missing_tables(error: StoreError) -> StoreError {
+    let StoreError::NoTables { path } = error else { return error };
+    let why = format!(
+        "it has no outboxd tables, so it is no backup of this outbox; nothing was changed. To return to a file from before \
+         `{init}`, stop the daemon and the application, put a copy of the file in the database's place, run `{init}` \
+         again, and repeat any erasures",
+        init = suggest!(DbInit)
+    );
+    StoreError::Unsuitable { path, why }
 }
 
 /// Names the replaced file after the time, or after the next free second if another restore has just used that name.

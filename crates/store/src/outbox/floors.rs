@@ -122,7 +122,9 @@ pub fn types_with_own_versions(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT DISTINCT value ->> 'aggregate_type' FROM outboxd_meta
         WHERE key >= ?1 AND key < ?1 || x'ff' AND CASE WHEN json_valid(value) THEN NOT value ->> 'is_counted' END
         ORDER BY 1";
-    conn.fetch_all(SQL, [FLOORS.prefix()], |row| row.get(0)).step(STEP)
+    let mut types: Vec<String> = conn.fetch_all(SQL, [FLOORS.prefix()], |row| row.get(0)).step(STEP)?;
+    types.retain(|aggregate_type| aggregate_type != crate::schema::captures::MARKER_TYPE);
+    Ok(types)
 }
 
 /// Sets [`PendingEvent::version_floor`] for the events that must not be sent.
