@@ -123,8 +123,7 @@ impl BaselineWorker {
         }
     }
 
-    /// A table needs no routine comparison unless the file was written after its last one. The result changes at most
-    /// once an hour.
+    /// Returns the [`verification_limit`], unless `capture.verify` is false.
     fn verify_before(&mut self, inputs: &BaselineInputs) -> Option<Millis> {
         let DatabaseContext { store, clock, .. } = &self.context;
         let now = clock.now();
@@ -132,8 +131,7 @@ impl BaselineWorker {
         if std::mem::replace(&mut self.last_write, last_write) != last_write {
             self.written_at = now;
         }
-        let old = (now - VERIFICATION_INTERVAL) / HOUR * HOUR;
-        self.verifies.load(Ordering::Relaxed).then_some(old.min(self.written_at))
+        self.verifies.load(Ordering::Relaxed).then_some(verification_limit(now, self.written_at))
     }
 
     async fn step(&mut self, settings: StepSettings) -> reconcile::Result<Next> {
@@ -190,6 +188,13 @@ impl BaselineWorker {
     }
 }
 
+/// A table that was last compared before the returned time is due for a routine comparison. No table is due unless the
+/// file was written after its last comparison. The result changes at most once an hour.
+fn verification_limit(now: Millis, written_at: Millis) -> Millis {
+    let old = (now - VERIFICATION_INTERVAL) / HOUR * HOUR;
+    old.min(written_at)
+}
+
 fn log_report(tenant: Option<&str>, report: &ComparisonReport) {
     let ComparisonReport { table, snapshots, deletions, erased_rows, failure, needs_backfill } = report;
     if snapshots + deletions > 0 {
@@ -202,5 +207,19 @@ fn log_report(tenant: Option<&str>, report: &ComparisonReport) {
         tracing::warn!(tenant, table, why, "cannot compare a captured table with its events");
     } else if *needs_backfill {
         tracing::warn!(tenant, table, "a captured table has missed changes from before its rows were recorded");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_is_due_a_day_after_its_comparison_if_the_file_was_written_since() {
+        let compared_at = 1_000 * HOUR + 1;
+        let is_due = |hours: i64, written_at| compared_at < verification_limit(compared_at + hours * HOUR, written_at);
+        assert!(!is_due(23, compared_at + 1));
+        assert!(is_due(25, compared_at + 1));
+        assert!(!is_due(1_000, compared_at - 1));
     }
 }
