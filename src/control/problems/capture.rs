@@ -155,7 +155,7 @@ pub(super) fn erased_rows_returned(rows: &[String]) -> Description {
     let fix = format!(
         "delete those rows in the application (for a document, delete the erased rows that it contains), unless their \
          ids have been reused for other data; then run `{}` for each row, and add --related if you used it for the \
-         first erasure",
+         first erasure; afterwards, update each row that you have kept, so that it is sent",
         suggest!(Erase, "--aggregate", "TYPE/ID", "--reason", "TEXT")
     );
     Description::with_fix("Erased rows have come back", &cause, &fix)

@@ -10,24 +10,31 @@ use outboxd_admin::erase::columns;
 use outboxd_capture::DeclaredExclusions;
 use outboxd_capture::declared::Declarations;
 use outboxd_capture::exclusion::Exclusion;
+use outboxd_capture::inline::undone;
 use outboxd_core::maintenance::direct;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::writes::pacer::Pacer;
 
-/// Applies the exclusions of new declarations, and finishes interrupted ones. It runs before the relay starts, and so
-/// without the writer.
+/// The name in the audit log.
+const ACTOR: &str = "outboxd";
+
+/// Applies the exclusions of new declarations and those that a restore has undone, and finishes interrupted ones. It runs
+/// before the relay starts, and so without the writer.
 pub(in crate::daemon) async fn finish_before_publishing(context: &DatabaseContext, declarations: Declarations) {
-    let read =
-        move |conn: &Connection| Ok((DeclaredExclusions::read(conn, &declarations)?, Exclusion::unfinished(conn)?));
+    let read = move |conn: &Connection| {
+        let has_work = Exclusion::unfinished(conn)?.is_some() || undone::exist(conn)?;
+        Ok((DeclaredExclusions::read(conn, &declarations)?, has_work))
+    };
     // The check of the captures reports records that cannot be read.
-    let Ok((declared, unfinished)) = context.store.read(read).await else { return };
-    if declared.is_empty() && unfinished.is_none() {
+    let Ok((declared, has_work)) = context.store.read(read).await else { return };
+    if declared.is_empty() && !has_work {
         return;
     }
     let context = context.clone();
     let finish = move || {
         let path = context.store.path();
         direct::write(path, |tx| declared.begin(tx))?;
+        log_undone(&context, &direct::write(path, |tx| undone::exclude_again(tx, ACTOR))?);
         let mut pacer = Pacer::default();
         while let Some(Exclusion { aggregate_type, .. }) = direct::read(path, Exclusion::unfinished)? {
             let started = Instant::now();
@@ -38,6 +45,21 @@ pub(in crate::daemon) async fn finish_before_publishing(context: &DatabaseContex
     };
     if let Ok(Err(error)) = tokio::task::spawn_blocking(finish).await {
         tracing::warn!(error = %chain(&error), "cannot remove excluded columns from the pending events yet");
+    }
+}
+
+/// Applies the exclusions that a restore has undone while the daemon was running.
+pub(super) async fn repeat_undone(context: &DatabaseContext) -> Result<(), StoreError> {
+    if context.store.read(undone::exist).await? {
+        log_undone(context, &context.writer.write(JobKind::Operate, |tx| undone::exclude_again(tx, ACTOR)).await?);
+    }
+    Ok(())
+}
+
+fn log_undone(context: &DatabaseContext, tables: &[String]) {
+    let tenant = context.shared_status.tenant();
+    for table in tables {
+        tracing::warn!(tenant, table, "a restore has undone the exclusion of columns, so they were excluded again");
     }
 }
 

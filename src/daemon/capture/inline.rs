@@ -62,6 +62,7 @@ pub(super) async fn run(
     let mut monitor = Monitor { context, may_update, state: CheckState::default() };
     let mut seen = None;
     let mut is_declared = false;
+    let mut needs_exclusions = false;
     loop {
         let next = Instant::now() + POLL_INTERVAL;
         let now = monitor.context.clock.now();
@@ -70,7 +71,10 @@ pub(super) async fn run(
         if let Ok(stamp) = monitor.context.store.read_for_monitoring(SchemaStamp::read).await {
             if seen.replace(stamp) != Some(stamp) {
                 monitor.handle_change().await;
+                needs_exclusions = true;
             }
+            // This cannot wait for the end of a migration. After an error, the next round tries again.
+            needs_exclusions = needs_exclusions && exclusions::repeat_undone(&monitor.context).await.is_err();
             let due = debounce.observe(stamp, Instant::now());
             // A schema that keeps changing may have tables that exist only during a migration, but must not wait forever.
             let has_new_declarations = !is_declared && debounce.is_finished();

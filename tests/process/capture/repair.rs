@@ -11,7 +11,7 @@ use super::{World, s};
 use crate::support::webhooks::Site;
 use crate::support::{
     assert_contains, await_eq, await_i64, await_log, await_outbox, await_status, emit_event, execute, has_problem,
-    query_i64, run,
+    open, query_i64, run, try_run,
 };
 
 const PEOPLE: &str = "CREATE TABLE people (id INTEGER PRIMARY KEY, name TEXT)";
@@ -97,6 +97,53 @@ fn restore_returns_the_readers_to_the_backup_without_the_erased_rows() {
         run(&node, "erase --aggregate people/3 --reason request --yes");
         await_status(&node, "no report", s(60), |status| !has_problem(status, "erased_rows_returned"));
     }
+}
+
+#[test]
+fn restore_does_not_publish_a_column_that_was_excluded_after_the_backup() {
+    for method in ["db restore", "cp", "beside the daemon"] {
+        let world = World::new();
+        let mut node = world.node("shop");
+        execute(&node, &format!("{PEOPLE}; {ROWS}"));
+        run(&node, "capture add people");
+        node.start().expect("start daemon");
+        await_baseline(&node.database());
+        run(&node, "db backup backup.db");
+        run(&node, "capture add people --refresh --exclude name");
+        execute(&node, "DELETE FROM people WHERE id = 2");
+        await_outbox(&node, "published", 1..=1, s(60));
+        let backup = node.dir().join("backup.db");
+        if method == "beside the daemon" {
+            let mut conn = open(&node);
+            conn.restore("main", &backup, None::<fn(rusqlite::backup::Progress)>).expect("restore");
+        } else {
+            node.stop(s(60)).expect("stop daemon");
+            match method {
+                "cp" => drop(std::fs::copy(&backup, node.database()).expect("copy")),
+                _ => drop(run(&node, "db restore backup.db")),
+            }
+            execute(&node, "UPDATE people SET name = 'Anna' WHERE id = 1");
+            node.start().expect("start daemon");
+        }
+        await_log(&node, "they were excluded again", s(60));
+        let payloads = || {
+            let messages = world.client().messages("EVENTS").expect("read stream");
+            String::from_iter(messages.iter().map(|message| String::from_utf8_lossy(&message.payload)))
+        };
+        await_eq("the restored row", true, s(60), || payloads().contains("people.snapshot"));
+        await_outbox(&node, "pending", 0..=0, s(60));
+        assert!(!payloads().contains("\"name\""), "{method}: {}", payloads());
+    }
+}
+
+#[test]
+fn backup_from_before_the_outbox_is_refused_with_advice_for_that_file() {
+    let world = World::new();
+    let node = world.node("shop");
+    let backup = rusqlite::Connection::open(node.dir().join("old.db")).expect("create backup");
+    backup.execute_batch(PEOPLE).expect("create table");
+    let refusal = try_run(&node, "db restore old.db");
+    assert_contains(&refusal.stderr, &["no backup of this outbox", "put a copy of the file in the database's place"]);
 }
 
 #[test]

@@ -116,7 +116,8 @@ pub(super) fn without_columns(columns: &[String]) -> String {
 
 /// The signs that an event which is not published may have reached a destination.
 struct Sent {
-    is_backup: bool,
+    /// The end of a backup that has not been compared with the stream.
+    backup_end: Option<Seq>,
     leased: Vec<Seq>,
     webhooks: Vec<StoredWebhook>,
 }
@@ -124,12 +125,13 @@ struct Sent {
 impl Sent {
     fn read(conn: &Connection) -> Result<Self> {
         let leased = lease::leased_rows(conn, Millis::MIN)?;
-        Ok(Self { is_backup: reconcile::is_unreconciled_backup(conn)?, leased, webhooks: store::list(conn)? })
+        let backup_end = if reconcile::is_unreconciled_backup(conn)? { reconcile::backup_end(conn)? } else { None };
+        Ok(Self { backup_end, leased, webhooks: store::list(conn)? })
     }
 
     fn may_include(&self, conn: &Connection, seq: Seq, event_type: &str) -> Result<bool> {
         const IS_IN_DOUBT: &str = "SELECT floor >= 0 FROM outboxd_suspects WHERE seq = ?1";
-        if self.is_backup || self.leased.binary_search(&seq).is_ok() {
+        if self.backup_end.is_some_and(|end| seq <= end) || self.leased.binary_search(&seq).is_ok() {
             return Ok(true);
         }
         // A row without a lower bound is about to be sent again, which must not repeat the columns.

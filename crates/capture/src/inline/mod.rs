@@ -8,6 +8,7 @@
 //! | `triggers`, `emit` | Generate the triggers from a plan |
 //! | `installed`, `drift`, `redefined`, `health` | Detect schema changes, and find the captures that need attention |
 //! | `install`, `recover` | Create the triggers, and recover a record that was lost |
+//! | `undone` | Apply the exclusions again that a restore has undone |
 //! | `declared` | Apply the captures that the configuration declares |
 //! | `withholding`, `screen` | Decide which columns `capture add` withholds, and find secrets in events |
 //! | `payload` | Read the rows in an event |
@@ -34,6 +35,7 @@ pub mod redefined;
 pub mod screen;
 pub mod sidecar;
 pub(crate) mod triggers;
+pub mod undone;
 pub(super) mod views;
 mod withholding;
 
@@ -79,6 +81,9 @@ const STEP: &str = "change what is captured";
 /// Returns [`StoreError::UnsupportedTable`] with the reason, without changing anything.
 pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run: bool) -> Result<CaptureResult> {
     let columns = table::column_names(tx, &options.table)?;
+    if !dry_run {
+        undone::exclude_again(tx, actor)?;
+    }
     let existing = capture_of(tx, &options.table, options.follow == Some(true))?;
     let base = match &existing {
         Some(drift) => drift.plan(tx).map_or_else(|_| drift.spec.clone(), |(spec, _)| spec),

@@ -2,7 +2,7 @@
 
 use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -47,4 +47,25 @@ pub fn read_entry(row: &Row<'_>) -> rusqlite::Result<AuditEntry> {
         target: row.get(4)?,
         detail: row.get(5)?,
     })
+}
+
+/// Identifies an entry, so that a file beside the database can find out whether the database has been restored since.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuditMark {
+    id: i64,
+    at: String,
+}
+
+impl AuditMark {
+    pub fn last(conn: &Connection) -> Result<Option<Self>> {
+        const SQL: &str = "SELECT id, at FROM outboxd_audit ORDER BY id DESC LIMIT 1";
+        conn.fetch_optional(SQL, [], |row| Ok(Self { id: row.get(0)?, at: row.get(1)? })).step("read the audit log")
+    }
+
+    /// Returns whether the database has gone back to before the entry. An entry that has expired does not count.
+    pub fn is_undone(&self, conn: &Connection) -> Result<bool> {
+        const SQL: &str = "SELECT coalesce((SELECT at <> ?2 FROM outboxd_audit WHERE id = ?1),
+            (SELECT seq < ?1 FROM sqlite_sequence WHERE name = 'outboxd_audit'), TRUE)";
+        conn.fetch_one(SQL, (self.id, &self.at), |row| row.get(0)).step("read the audit log")
+    }
 }

@@ -94,6 +94,12 @@ pub fn may_be_restored(conn: &Connection) -> Result<bool> {
     Ok(is_unreconciled_backup(conn)? || meta::FULL_SCAN_DUE.exists(conn)?)
 }
 
+/// Returns the last `seq` of a marked backup. Later events were written after its restore.
+pub fn backup_end(conn: &Connection) -> Result<Option<Seq>> {
+    let end = |mark: String| mark.split(' ').next().and_then(|seq| seq.parse().ok()).unwrap_or(0);
+    Ok(meta::BACKUP.get(conn)?.map(end))
+}
+
 /// Returns whether the database has the mark of a backup.
 pub fn is_marked(conn: &Connection) -> Result<bool> {
     meta::BACKUP.exists(conn)
@@ -222,9 +228,9 @@ impl Reconciliation {
             committed_at!(),
             ") FROM outbox_events WHERE seq <= ?1 ORDER BY seq DESC LIMIT 1"
         );
-        let copied = meta::BACKUP.get(conn)?;
-        let highest_seq = match &copied {
-            Some(mark) => mark.split(' ').next().and_then(|seq| seq.parse().ok()).unwrap_or(0),
+        let copied = backup_end(conn)?;
+        let highest_seq = match copied {
+            Some(end) => end,
             None => generation::highest_seq(conn)?,
         };
         let is_full_scan = meta::FULL_SCAN_DUE.exists(conn)?;
@@ -244,7 +250,7 @@ impl Reconciliation {
             since: newest.and_then(|at| time::parse(&at)).map_or(0, |at| at.saturating_sub(MAX_CLOCK_SKEW)),
             reconciled: reconciled_up_to(conn)?,
             pending_in_stream: Vec::new(),
-            former_stream: copied.and_then(|copied| Some(copied.split_once(' ')?.1.to_owned())),
+            former_stream: meta::BACKUP.get(conn)?.and_then(|mark| Some(mark.split_once(' ')?.1.to_owned())),
             newest: (0, 0),
             oldest: u64::MAX,
             into_lost: LostEvents::default(),

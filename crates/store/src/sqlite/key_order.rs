@@ -39,6 +39,12 @@ impl RowSelection {
         Self { from_and_where, order_by: String::new(), values }
     }
 
+    #[must_use]
+    pub fn and(mut self, condition: &str) -> Self {
+        self.from_and_where += &format!(" AND {condition}");
+        self
+    }
+
     pub fn sql(&self) -> String {
         format!("{} {}", self.from_and_where, self.order_by)
     }

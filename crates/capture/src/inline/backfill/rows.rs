@@ -7,8 +7,11 @@ use rusqlite::{CachedStatement, Connection, Row, Transaction, params_from_iter};
 use super::STEP;
 use crate::common::cursor::{key_order, missing_definition, rows_with_key};
 use crate::common::plan::TriggerPlan;
+use outboxd_event::AggregateName;
+use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::key_order::{KeyOrder, RowSelection};
+use outboxd_store::sqlite::sql_text::literal;
 use outboxd_store::sqlite::sql_value::OwnedValue;
 use outboxd_store::sqlite::writes::pacer::TIME_BUDGET;
 
@@ -25,6 +28,7 @@ pub struct WrittenRows {
 }
 
 /// Writes events with these `headers` for the rows after `cursor` until `budget` is used up, and advances the cursor.
+/// Skips the rows that are reported as erased rows that have come back.
 pub fn write_rows(
     tx: &Transaction<'_>,
     plan: &TriggerPlan,
@@ -34,7 +38,8 @@ pub fn write_rows(
     budget: Duration,
 ) -> Result<WrittenRows> {
     let max_rows = BATCH.saturating_mul((budget.as_millis() / TIME_BUDGET.as_millis()).clamp(1, 1 << 32) as i64);
-    let writer = BatchWriter { conn: tx, plan, order: key_order(plan), event_type, headers };
+    let writer =
+        BatchWriter { conn: tx, plan, order: key_order(plan), rows: rows_to_send(tx, plan)?, event_type, headers };
     let mut written = WrittenRows::default();
     let mut elapsed = Duration::ZERO;
     // The size of the rows is unknown, so the first batch is one row.
@@ -46,10 +51,20 @@ pub fn write_rows(
     Ok(written)
 }
 
+fn rows_to_send(conn: &Connection, plan: &TriggerPlan) -> Result<RowSelection> {
+    let rows = rows_with_key(plan);
+    if meta::ERASED_ROW_RETURNED.is_empty(conn)? {
+        return Ok(rows);
+    }
+    let prefix = literal(meta::ERASED_ROW_RETURNED.of(AggregateName::new(&plan.aggregate_type, "")).name());
+    Ok(rows.and(&format!("NOT EXISTS (SELECT 1 FROM outboxd_meta WHERE key = {prefix} || {})", plan.id("x"))))
+}
+
 /// Returns [`StoreError::UnsupportedTable`] if only the application can read the table's rows.
 pub(super) fn check_readable(conn: &Connection, plan: &TriggerPlan, event_type: &str) -> Result<()> {
-    let writer = BatchWriter { conn, plan, order: key_order(plan), event_type, headers: None };
-    let rows = writer.order.all_in_order(rows_with_key(plan));
+    let writer =
+        BatchWriter { conn, plan, order: key_order(plan), rows: rows_with_key(plan), event_type, headers: None };
+    let rows = writer.order.all_in_order(writer.rows.clone());
     writer.prepare_snapshots(&rows).map(drop).or_else(|error| explain(&plan.table, error))
 }
 
@@ -64,6 +79,7 @@ struct BatchWriter<'a> {
     conn: &'a Connection,
     plan: &'a TriggerPlan,
     order: KeyOrder,
+    rows: RowSelection,
     event_type: &'a str,
     headers: Option<&'a str>,
 }
@@ -75,7 +91,7 @@ impl BatchWriter<'_> {
     /// statements is not counted: these steps would take as long for a smaller batch, and for a wide table they alone
     /// would use up the budget.
     fn write(&self, cursor: &mut Vec<OwnedValue>, size: i64, written: &mut WrittenRows) -> rusqlite::Result<Duration> {
-        let mut ranges = self.order.ranges(self.conn, rows_with_key(self.plan), cursor);
+        let mut ranges = self.order.ranges(self.conn, self.rows.clone(), cursor);
         let mut missing = size;
         let mut elapsed = Duration::ZERO;
         while let Some(range) = ranges.next_range()? {

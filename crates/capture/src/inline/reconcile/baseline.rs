@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ReconcileError, Result, rows};
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::generated_source::{is_derived_from, is_same_database};
 use outboxd_store::sqlite::connection::sidecar;
 use outboxd_store::sqlite::lock_file;
 use outboxd_store::sqlite::sql_value::OwnedValue;
@@ -38,7 +39,7 @@ const TABLES: &str = "CREATE TABLE IF NOT EXISTS header (json TEXT);
     CREATE TABLE deleted (seq INTEGER PRIMARY KEY, capture INTEGER, id TEXT, key TEXT);
     CREATE TABLE owed (capture INTEGER, id TEXT, is_snapshot INTEGER, key TEXT, UNIQUE (capture, id));
     CREATE INDEX owed_order ON owed (capture, is_snapshot);
-    CREATE TABLE erased (name INTEGER PRIMARY KEY, at TEXT, seq INTEGER, restored_to INTEGER)";
+    CREATE TABLE erased (name INTEGER PRIMARY KEY, at TEXT, seq INTEGER, restored_to INTEGER, is_reused INTEGER)";
 
 /// A step holds the lock for a fraction of this.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -143,6 +144,12 @@ impl Header {
     fn read(file: &Connection) -> Result<Self> {
         let json: Option<String> = file.fetch_optional("SELECT json FROM header", [], |row| row.get(0))?;
         serde_json::from_str(json.as_deref().unwrap_or("{}")).map_err(|_| ReconcileError::Damaged)
+    }
+
+    /// Returns whether the baseline names a source that the database with this `source` cannot have had.
+    pub(super) fn is_of_other_database(&self, source: &str) -> bool {
+        // A backup from before the first start has the source from which the saved one was derived.
+        self.source.as_ref().is_some_and(|saved| !is_same_database(source, saved) && !is_derived_from(saved, source))
     }
 
     pub(super) fn captures(&self) -> impl Iterator<Item = (i64, &SavedCapture)> {

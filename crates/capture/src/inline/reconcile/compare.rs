@@ -9,8 +9,8 @@ use outboxd_store::sqlite::error::{Step, StoreError, chain};
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::values::as_text;
 
-/// The most erased rows that one comparison reports. It withholds all of them.
-const REPORTED_ROWS: usize = 100;
+/// The most erased rows that one comparison reports. It withholds all of them, but a backfill skips only those reported.
+const REPORTED_ROWS: usize = 100_000;
 
 /// What one comparison accepts without an event.
 struct Rules {

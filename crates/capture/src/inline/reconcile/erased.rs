@@ -2,7 +2,7 @@
 //!
 //! The baseline copies the erasures from the audit log, which a restore may lose. Its table `erased` has a hash of each
 //! aggregate's name, the time of the erasure and the end of the outbox at that time. `restored_to` is set once the
-//! database has gone back to before the erasure.
+//! database has gone back to before the erasure. `is_reused` is set once a new row has been inserted with the same id.
 
 use twox_hash::XxHash64;
 
@@ -24,8 +24,8 @@ impl Session<'_> {
         const ERASURES: &str =
             "SELECT target, at, coalesce(iif(json_valid(detail), detail ->> '$.scope.last_seq', NULL), ?2)
             FROM outboxd_audit WHERE id > ?1 AND verb = 'erase'";
-        const RECORD: &str = "INSERT INTO erased VALUES (?1, ?2, ?3, NULL)
-            ON CONFLICT DO UPDATE SET at = excluded.at, seq = excluded.seq WHERE excluded.at > at";
+        const RECORD: &str = "INSERT INTO erased VALUES (?1, ?2, ?3, NULL, FALSE)
+            ON CONFLICT DO UPDATE SET at = excluded.at, seq = excluded.seq, is_reused = FALSE WHERE excluded.at > at";
         const FORGET: [&str; 2] = [
             "DELETE FROM deleted WHERE capture = ?1 AND id = ?2",
             "DELETE FROM known WHERE capture = ?1 AND id = ?2 AND key IS NULL",
@@ -47,6 +47,12 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// Notes that the event `seq` has created a row, whose id may be that of an erased one.
+    pub(super) fn note_creation(&self, name: &AggregateName, seq: Seq) -> Result<()> {
+        const SQL: &str = "UPDATE erased SET is_reused = TRUE WHERE name = ?1 AND seq < ?2";
+        Ok(self.baseline.file.execute_cached(SQL, (hash(&name.to_string()), seq)).map(drop)?)
+    }
+
     /// Notes that the database has gone back to `end`.
     pub(super) fn rewind_erasures(&mut self, end: Seq) -> Result<()> {
         const SQL: &str = "UPDATE erased SET restored_to = ?1 WHERE seq > ?1 OR restored_to > ?1";
@@ -56,16 +62,18 @@ impl Session<'_> {
 
     /// Records an erasure that only the stream shows, because the database was restored from before it.
     pub(super) fn record_lost_erasure(&self, name: &str, seq: Seq) -> Result<()> {
-        const SQL: &str = "INSERT OR IGNORE INTO erased VALUES (?1, '', ?2, ?3)";
+        const SQL: &str = "INSERT OR IGNORE INTO erased VALUES (?1, '', ?2, ?3, FALSE)";
         Ok(self.baseline.file.execute_cached(SQL, (hash(name), seq, self.baseline.header.last_seq)).map(drop)?)
     }
 
     /// Returns whether a row that differs from the baseline may have erased values. `last_event` is the `seq` of the row's
     /// last event, if receivers have the row.
     ///
-    /// A row that receivers have was anonymized, or belongs to somebody else. Only a restore makes it suspicious.
+    /// A row that receivers have was anonymized, or belongs to somebody else. So does a row whose id has been reused.
+    /// Only a restore to before the erasure can bring the erased values back into such a row.
     pub(super) fn may_be_erased(&self, name: &str, last_event: Option<Seq>) -> Result<bool> {
-        const SQL: &str = "SELECT 1 FROM erased WHERE name = ?1 AND (?2 IS NULL OR ?2 <= restored_to)";
+        const SQL: &str = "SELECT 1 FROM erased
+            WHERE name = ?1 AND iif(?2 IS NULL, restored_to IS NOT NULL OR NOT is_reused, ?2 <= restored_to)";
         Ok(self.baseline.file.exists(SQL, (hash(name), last_event))?)
     }
 }

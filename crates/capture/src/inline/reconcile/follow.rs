@@ -10,7 +10,7 @@ use super::rows::{Members, RowReader, StoredRow};
 use super::{Result, STEP, Session};
 use outboxd_event::{AggregateName, Seq};
 use outboxd_store::outbox::delivered::delivered_seq;
-use outboxd_store::outbox::{generated_source, generation, origin};
+use outboxd_store::outbox::{generation, origin};
 use outboxd_store::schema::meta::{self, Family};
 use outboxd_store::sqlite::error::{Step, StoreError};
 use outboxd_store::sqlite::sql_value::OwnedValue;
@@ -40,10 +40,7 @@ impl Session<'_> {
         let source = origin::source(self.conn)?;
         let header = &self.baseline.header;
         let is_same = match &header.source {
-            // A backup from before the first start has the source from which the saved one was derived.
-            Some(saved) => {
-                generated_source::is_same_database(&source, saved) || generated_source::is_derived_from(saved, &source)
-            }
+            Some(_) => !header.is_of_other_database(&source),
             None if header.captures.is_empty() => true,
             // A different database has no record of the maintenance in its audit log. A restored backup has no such
             // record either, but a backup has published events.
@@ -169,12 +166,16 @@ impl Session<'_> {
         let mut statement = conn.prepare_cached(EVENTS).step(STEP)?;
         let mut events = statement.query([self.baseline.header.last_seq]).step(STEP)?;
         let has_owed = self.baseline.file.exists("SELECT 1 FROM owed", [])?;
+        let has_erased = self.baseline.file.exists("SELECT 1 FROM erased", [])?;
         let highest = generation::highest_seq(conn)?;
         let mut end = highest;
         let mut count = 0_u64;
         while let Some(event) = events.next().step(STEP)? {
             let seq = event.get(0).step(STEP)?;
             self.apply_event(seq, event, has_owed)?;
+            if has_erased && let Some(name) = created_row(event) {
+                self.note_creation(&name, seq)?;
+            }
             count += 1;
             if count.is_multiple_of(CHECK_INTERVAL) && self.is_out_of_time() {
                 end = seq;
@@ -327,6 +328,12 @@ impl Session<'_> {
         self.baseline.file.execute_cached(FORGET_OWED, (index, &row.id))?;
         Ok(())
     }
+}
+
+fn created_row(event: &Row<'_>) -> Option<AggregateName> {
+    let [aggregate_type, id, event_type] = [1, 2, 3].map(|column| as_text(event.get_ref_unwrap(column)));
+    let is_creation = event_type.strip_prefix(&*aggregate_type) == Some(".created");
+    is_creation.then(|| AggregateName::new(&aggregate_type, &id))
 }
 
 /// A table that only the application can read counts as empty here. Its comparison reports the failure.

@@ -39,6 +39,7 @@ use super::installed::InstalledTriggers;
 use crate::common::plan::TriggerPlan;
 use crate::common::table::{self, split_rejection};
 use crate::inline::record::recorded;
+use crate::inline::undone;
 use baseline::{Baseline, Cause, Phase};
 pub use job::{Job, JobOutcome, JobProgress};
 use outboxd_event::Millis;
@@ -231,7 +232,7 @@ impl<'a> Session<'a> {
                 if self.baseline.header.capture(index).due.is_some() {
                     stepped.next = Next::Routine;
                 }
-            } else if settings.may_write_events {
+            } else if settings.may_write_events && !undone::exist(self.conn)? {
                 stepped.next = Next::Urgent;
                 return Ok(Some(action));
             } else {

@@ -12,7 +12,7 @@ use crate::inline::record::recorded;
 use outboxd_event::jetstream::stored_event::StoredEvent;
 use outboxd_event::{AggregateKey, Millis, Seq};
 use outboxd_store::outbox::delivered::delivered_seq;
-use outboxd_store::outbox::{generation, reconcile};
+use outboxd_store::outbox::{generation, origin, reconcile};
 use outboxd_store::schema::{self, meta};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::sql_text::literal;
@@ -44,7 +44,8 @@ pub fn compare_after_gap(tx: &Transaction<'_>, aggregate_type: &str) -> Result<b
     const SQL: &str = "INSERT OR REPLACE INTO outboxd_meta (key, value) VALUES (?1, random())";
     // The daemon reports a baseline that cannot be read.
     let header = baseline::read_header(tx).unwrap_or_default().unwrap_or_default();
-    if !header.captures().any(|(_, saved)| saved.aggregate_type == aggregate_type && saved.is_complete) {
+    let has_table = header.captures().any(|(_, saved)| saved.aggregate_type == aggregate_type && saved.is_complete);
+    if !has_table || header.is_of_other_database(&origin::source(tx)?) {
         return Ok(false);
     }
     tx.execute_cached(SQL, [meta::BASELINE_GAP.of(aggregate_type).name()]).step(STEP)?;

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outboxd_capture::CaptureOptions;
+use outboxd_capture::backfill::BackfillKind;
 use outboxd_capture::external::restore::returned;
-use outboxd_capture::inline::backfill::missed;
+use outboxd_capture::inline::backfill::{self, missed};
 use outboxd_capture::inline::reconcile::{self, JobProgress, Next, StepSettings, baseline, inbound, requests};
+use outboxd_capture::inline::{sidecar, undone};
 use outboxd_event::AggregateKey;
 use outboxd_event::jetstream::stored_event::StoredEvent;
 use outboxd_store::outbox::{audit, reconcile::mark_as_backup};
@@ -273,6 +275,114 @@ fn erased_rows_that_a_restore_brings_back_are_reported_and_not_sent() {
     file.run("UPDATE people SET name = 'somebody else' WHERE id = 2");
     file.rebuild("UPDATE people SET name = name || '!'");
     assert_eq!(file.verify(), ["people.snapshot 2", "people.snapshot 3"]);
+}
+
+#[test]
+fn backfill_skips_an_erased_row_while_it_is_reported() {
+    let mut file = people();
+    file.back_up();
+    file.run("DELETE FROM people WHERE id = 2");
+    file.erase(2);
+    file.copy_backup_over(true);
+    assert_eq!(file.verify(), NOTHING);
+    let backfill = |tx: &rusqlite::Transaction<'_>| {
+        backfill::write_chunk(tx, "test", "people", BackfillKind::Snapshot, Duration::from_secs(60))
+    };
+    assert!(in_transaction(&file.conn, backfill).unwrap().finished);
+    assert_eq!(texts(&file.conn, "SELECT aggregate_id FROM outbox_events"), ["1", "3"]);
+}
+
+#[test]
+fn row_that_reuses_an_erased_id_is_withheld_only_after_a_restore_to_before_the_erasure() {
+    for (is_backup_older, expected) in [(false, &["people.snapshot 3"][..]), (true, &[])] {
+        let mut file = people();
+        file.back_up();
+        file.run("DELETE FROM people WHERE id = 3");
+        file.erase(3);
+        file.run("INSERT INTO people VALUES (3, 'somebody else')");
+        file.publish_all();
+        if !is_backup_older {
+            file.back_up();
+        }
+        file.run("DELETE FROM people WHERE id = 3");
+        file.publish_all();
+        file.repair();
+        file.copy_backup_over(true);
+        assert_eq!(file.verify(), expected);
+        assert_eq!(returned::list(&file.conn).unwrap().len(), usize::from(is_backup_older));
+    }
+}
+
+#[test]
+fn gap_is_not_left_to_the_baseline_of_another_database() {
+    let file = people();
+    file.run("UPDATE outboxd_meta SET value = 'another' WHERE key = 'source'");
+    assert!(!in_transaction(&file.conn, |tx| requests::compare_after_gap(tx, "people")).unwrap());
+}
+
+#[test]
+fn columns_that_were_excluded_after_the_backup_are_excluded_again() {
+    let hide = |exclude, columns| CaptureOptions { exclude, columns, refresh: true, ..of("people") };
+    for (migration, options) in [
+        ("", hide(names(&["name"]), None)),
+        ("", hide(None, names(&["id"]))),
+        ("ALTER TABLE people RENAME name TO nick", hide(names(&["nick"]), None)),
+    ] {
+        let mut file = people();
+        file.back_up();
+        file.run(&format!("UPDATE people SET name = 'Anna' WHERE id = 1; {migration}"));
+        file.publish_all();
+        file.follow();
+        file.add(&options).unwrap();
+        file.repair();
+        file.copy_backup_over(true);
+        sidecar::save(&file.conn);
+        assert_eq!(file.steps(20, None), NOTHING, "the comparison waits");
+        assert_eq!(file.change(|tx| undone::exclude_again(tx, "test")).unwrap(), ["people"]);
+        file.repair();
+        file.run("UPDATE people SET name = 'Bo' WHERE id = 2");
+        let rows = texts(&file.conn, "SELECT payload_json -> 'data' FROM outbox_events");
+        assert!(rows.contains(&r#"{"id":2}"#.into()) && !rows.concat().contains("name"), "{rows:?}");
+        assert!(!undone::exist(&file.conn).unwrap());
+    }
+}
+
+#[test]
+fn excluded_column_that_the_backup_lacks_stays_hidden_when_the_migration_runs_again() {
+    const MIGRATION: &str = "ALTER TABLE people ADD town TEXT";
+    let mut file = people();
+    file.back_up();
+    file.run(MIGRATION);
+    file.add(&CaptureOptions { exclude: names(&["town"]), refresh: true, ..of("people") }).unwrap();
+    file.copy_backup_over(true);
+    file.change(|tx| undone::exclude_again(tx, "test")).unwrap();
+    file.run(MIGRATION);
+    file.follow();
+    file.run("UPDATE people SET town = 'Rome' WHERE id = 1");
+    assert_eq!(texts(&file.conn, "SELECT payload_json -> 'data' FROM outbox_events"), [r#"{"id":1,"name":"Ann"}"#]);
+}
+
+#[test]
+fn column_that_is_included_on_purpose_is_not_excluded_again() {
+    let include = CaptureOptions { include: names(&["name"]), ..of("people") };
+    for history in ["nothing", "expired audit log", "restore"] {
+        let mut file = people();
+        file.back_up();
+        file.add(&CaptureOptions { exclude: names(&["name"]), refresh: true, ..of("people") }).unwrap();
+        match history {
+            "expired audit log" => file.run("DELETE FROM outboxd_audit"),
+            "restore" => file.copy_backup_over(true),
+            _ => {}
+        }
+        file.add(&include).unwrap();
+        assert!(!undone::exist(&file.conn).unwrap(), "{history}");
+        file.run("UPDATE people SET name = 'Anna' WHERE id = 1");
+        assert_eq!(
+            texts(&file.conn, "SELECT payload_json ->> '$.data.name' FROM outbox_events"),
+            ["Anna"],
+            "{history}"
+        );
+    }
 }
 
 #[test]
