@@ -1,12 +1,11 @@
 //! Brings the baseline up to date with the database: its restores, its events and the changes of its inbox.
 
-use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Row};
 
 use super::baseline::{Cause, KnownRow};
 use super::inbound::InboundChanges;
 use super::requests::{LostChange, Record};
-use super::rows::{Members, RowReader, StoredRow};
+use super::rows::{RowReader, StoredRow};
 use super::{Result, STEP, Session};
 use outboxd_event::{AggregateName, Seq};
 use outboxd_store::outbox::delivered::delivered_seq;
@@ -17,14 +16,10 @@ use outboxd_store::sqlite::sql_value::OwnedValue;
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::values::{as_text, text};
 
-/// Events between two looks at the clock.
-const CHECK_INTERVAL: u64 = 256;
-
 /// The most records of one kind that a step with a deadline applies for one capture.
 const RECORDS_PER_STEP: usize = 2_000;
 
-const FORGET_OWED: &str = "DELETE FROM owed WHERE capture = ?1 AND id = ?2";
-const FORGET_KNOWN: &str = "DELETE FROM known WHERE capture = ?1 AND id = ?2";
+pub(super) const FORGET_OWED: &str = "DELETE FROM owed WHERE capture = ?1 AND id = ?2";
 
 /// A record about one row.
 struct RowRecord {
@@ -158,102 +153,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Returns whether it has reached the end of the outbox.
-    fn apply_events(&mut self) -> Result<bool> {
-        const EVENTS: &str = "SELECT seq, aggregate_type, aggregate_id, event_type, payload_json FROM outbox_events
-            WHERE seq > ?1 ORDER BY seq";
-        let conn = self.conn;
-        let mut statement = conn.prepare_cached(EVENTS).step(STEP)?;
-        let mut events = statement.query([self.baseline.header.last_seq]).step(STEP)?;
-        let has_owed = self.baseline.file.exists("SELECT 1 FROM owed", [])?;
-        let has_erased = self.baseline.file.exists("SELECT 1 FROM erased", [])?;
-        let highest = generation::highest_seq(conn)?;
-        let mut end = highest;
-        let mut count = 0_u64;
-        while let Some(event) = events.next().step(STEP)? {
-            let seq = event.get(0).step(STEP)?;
-            self.apply_event(seq, event, has_owed)?;
-            if has_erased && let Some(name) = created_row(event) {
-                self.note_creation(&name, seq)?;
-            }
-            count += 1;
-            if count.is_multiple_of(CHECK_INTERVAL) && self.is_out_of_time() {
-                end = seq;
-                break;
-            }
-        }
-        let header = &mut self.baseline.header;
-        if end != header.last_seq {
-            header.last_seq = end;
-            header.last_event = event_id(conn, end)?;
-        }
-        Ok(end == highest)
-    }
-
-    fn apply_event(&mut self, seq: Seq, event: &Row<'_>, has_owed: bool) -> Result<()> {
-        const UPSERT: &str = "INSERT INTO known (capture, id, key, hash, seq) VALUES (?1, ?2, ?3, ?4, ?5)
-            ON CONFLICT DO UPDATE SET key = coalesce(?3, key), hash = ?4, seq = ?5, inbound = 0";
-        const REMEMBER_DELETION: &str = "INSERT OR REPLACE INTO deleted VALUES (?1, ?2, ?3, ?4)";
-        let [aggregate_type, event_type] = [1, 3].map(|column| as_text(event.get_ref_unwrap(column)));
-        let Some(index) = self.baseline.header.find(&aggregate_type) else { return Ok(()) };
-        let is_deletion = match event_type.strip_prefix(&*aggregate_type) {
-            Some(".created" | ".updated" | ".snapshot") => false,
-            Some(".deleted") => true,
-            _ => return Ok(()),
-        };
-        let payload = as_text(event.get_ref_unwrap(4));
-        // The application can write events of the same type.
-        let Some(row) = Members::of_event(&payload) else { return Ok(()) };
-        let id = ToSqlOutput::Borrowed(event.get_ref_unwrap(2));
-        if has_owed {
-            self.baseline.file.execute_cached(FORGET_OWED, (index, &id))?;
-        }
-        if seq <= self.baseline.header.doubted_until {
-            return self.apply_doubted_event(index, &id, &row, is_deletion);
-        }
-        if is_deletion {
-            self.baseline.file.execute_cached(FORGET_KNOWN, (index, &id))?;
-            self.baseline.file.execute_cached(REMEMBER_DELETION, (seq, index, &id, row.select()))?;
-            return Ok(());
-        }
-        let hash = if row.is_whole() {
-            Some(row.hash())
-        } else {
-            self.hash_of_current_row(index, &aggregate_type, &as_text(event.get_ref_unwrap(2)))?
-        };
-        self.baseline.file.execute_cached(UPSERT, (index, &id, row.select(), hash, seq))?;
-        Ok(())
-    }
-
-    /// Receivers may apply the event or ignore it. Its row is in doubt unless both give the same result.
-    fn apply_doubted_event(
-        &self,
-        index: i64,
-        id: &ToSqlOutput<'_>,
-        row: &Members<'_>,
-        is_deletion: bool,
-    ) -> Result<()> {
-        const DELETION: &str = "UPDATE known SET hash = NULL, inbound = 0 WHERE capture = ?1 AND id = ?2";
-        const WRITE: &str = "INSERT INTO known (capture, id, key) VALUES (?1, ?2, ?3)
-            ON CONFLICT DO UPDATE SET key = coalesce(?3, key), hash = NULL, inbound = 0 WHERE hash IS NOT ?4 OR key IS NULL";
-        if is_deletion {
-            self.baseline.file.execute_cached(DELETION, (index, id))?;
-        } else {
-            self.baseline.file.execute_cached(WRITE, (index, id, row.select(), row.hash()))?;
-        }
-        Ok(())
-    }
-
-    /// Returns the hash for an event that lacks some of its row. Without a gap, any later change has an event too, so
-    /// receivers will know the current row.
-    fn hash_of_current_row(&mut self, index: i64, aggregate_type: &str, id: &str) -> Result<Option<i64>> {
-        let plan = if self.has_new_gap(index)? { None } else { self.plan(aggregate_type)? };
-        let Some(plan) = plan else { return Ok(None) };
-        Ok(find_row(&RowReader::new(self.conn, &plan), id)?.map(|row| row.hash))
-    }
-
     /// Returns whether the database has recorded a gap for which no comparison was scheduled yet.
-    fn has_new_gap(&mut self, index: i64) -> Result<bool> {
+    pub(super) fn has_new_gap(&mut self, index: i64) -> Result<bool> {
         let saved = self.baseline.header.capture(index);
         let request = meta::BASELINE_GAP.of(&saved.aggregate_type).get(self.conn)?;
         Ok(request.is_some() && request != saved.request)
@@ -330,21 +231,15 @@ impl Session<'_> {
     }
 }
 
-fn created_row(event: &Row<'_>) -> Option<AggregateName> {
-    let [aggregate_type, id, event_type] = [1, 2, 3].map(|column| as_text(event.get_ref_unwrap(column)));
-    let is_creation = event_type.strip_prefix(&*aggregate_type) == Some(".created");
-    is_creation.then(|| AggregateName::new(&aggregate_type, &id))
-}
-
 /// A table that only the application can read counts as empty here. Its comparison reports the failure.
-fn find_row(reader: &RowReader<'_>, id: &str) -> Result<Option<StoredRow>> {
+pub(super) fn find_row(reader: &RowReader<'_>, id: &str) -> Result<Option<StoredRow>> {
     match reader.find(id) {
         Err(StoreError::Sqlite(_)) => Ok(None),
         found => Ok(found?),
     }
 }
 
-fn event_id(conn: &Connection, seq: Seq) -> Result<Option<String>> {
+pub(super) fn event_id(conn: &Connection, seq: Seq) -> Result<Option<String>> {
     const SQL: &str = "SELECT event_id FROM outbox_events WHERE seq = ?1";
     Ok(conn.fetch_optional(SQL, [seq], |row| Ok(text(row, 0)?.into_owned())).step(STEP)?)
 }

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | [`baseline`] | The file, and the state of each capture |
 //! | [`requests`], [`inbound`] | What the database records for the baseline: gaps, restores and the inbox's changes |
-//! | `follow`, `erased` | Apply events, those records and erasures to the baseline |
+//! | `follow`, `events`, `erased` | Apply events, those records and erasures to the baseline |
 //! | `schedule` | Decides which tables are compared |
 //! | `rows`, `compare` | Read the rows of a table, and find those that differ |
 //! | `job` | The writes to the database |
@@ -21,6 +21,7 @@
 pub mod baseline;
 mod compare;
 mod erased;
+mod events;
 mod follow;
 pub mod inbound;
 mod job;

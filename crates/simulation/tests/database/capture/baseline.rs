@@ -129,6 +129,18 @@ fn rebuild_sends_exactly_the_rows_that_differ_from_their_last_event() {
 }
 
 #[test]
+fn events_of_one_row_are_applied_in_order_among_those_of_other_rows() {
+    let mut file = people();
+    for round in 0..200 {
+        file.run(&format!("DELETE FROM people WHERE id = 2; UPDATE people SET name = {round}"));
+        file.run(&format!("INSERT INTO people VALUES (2, {round})"));
+    }
+    reconcile::catch_up(&file.conn, None).unwrap().commit().unwrap();
+    file.rebuild("");
+    assert_eq!(file.repair(), NOTHING);
+}
+
+#[test]
 fn rebuild_that_creates_the_triggers_again_is_compared() {
     let file = people();
     let triggers = texts(&file.conn, "SELECT sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = 'people'");
