@@ -109,16 +109,17 @@ mod tests {
         let path = dir.path().join("a.db");
         maintenance::init(&path, "plant-a", false).unwrap();
         let conn = Connection::open(&path).unwrap();
-        let insert = |seq: i64| {
+        let insert = |version: i64| {
             let sql = "INSERT INTO outbox_events
-                (seq, event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json)
-                VALUES (?1, 'e' || ?1, 'order', '1', ?1, 'order.changed', 1, '{}')";
-            conn.execute(sql, [seq]).unwrap();
+                (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json)
+                VALUES ('e' || ?1, 'order', '1', ?1, 'order.changed', 1, '{}')";
+            conn.execute(sql, [version]).unwrap();
         };
         let cache = CachedCount(Mutex::new(Some((Instant::now() + MAX_CACHE_AGE, 3))));
         insert(1);
         assert_eq!(count_published(&conn, &cache).unwrap(), 0);
-        insert(1_000_000);
+        conn.execute("UPDATE sqlite_sequence SET seq = 1000000", []).unwrap();
+        insert(2);
         assert_eq!(count_published(&conn, &cache).unwrap(), 3);
     }
 

@@ -13,6 +13,7 @@ type Layers = &'static [(&'static str, &'static [&'static str])];
 const EVENT_LAYERS: Layers = &[
     ("limits", &[]),
     ("text", &[]),
+    ("aggregate_name", &[]),
     ("backoff", &[]),
     ("derived_id", &[]),
     ("link", &[]),

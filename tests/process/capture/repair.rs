@@ -88,7 +88,8 @@ fn restore_returns_the_readers_to_the_backup_without_the_erased_rows() {
         let status = await_status(&node, "the report", s(60), |status| has_problem(status, "erased_rows_returned"));
         await_names(&world, &["Ann", "Bob"]);
         assert_eq!(status["capture"]["erased_rows_returned"], json!(["people/3"]));
-        assert!(!has_problem(&status, "resync_due"), "{status}");
+        // `db restore` reports the erased row itself, so that report can precede the end of the comparison.
+        await_status(&node, "no advice to resync", s(60), |status| !has_problem(status, "resync_due"));
 
         execute(&node, "DELETE FROM people WHERE id = 3");
         await_outbox(&node, "pending", 0..=0, s(60));
