@@ -145,6 +145,23 @@ fn outbox_that_has_moved_with_the_file_is_not_left_behind() {
 }
 
 #[test]
+fn read_only_outbox_above_a_moved_file_is_not_left_behind_but_that_of_another_file_is() {
+    let mut shop = Shop::stopped_in_directory("outboxd.db", true);
+    std::fs::create_dir(shop.path("q")).expect("create the directory");
+    shop.rename("p", "q/p");
+    for name in ["outboxd.db", "outboxd.db-wal"].into_iter().filter(|name| shop.path(name).exists()) {
+        shop.rename(name, &format!("q/{name}"));
+    }
+    shop.node.set("capture.database", "q/p/app.db");
+    assert!(!shop.start_with_outbox("second.db"));
+    assert_contains(&shop.node.log(), &[&format!("`--database {}`", shop.path("q/outboxd.db").display())]);
+
+    std::fs::copy(shop.path("q/p/app.db"), shop.path("q/p/var/app.db")).expect("copy");
+    shop.node.set("capture.database", "q/p/var/app.db");
+    assert!(shop.start_with_outbox("second.db"));
+}
+
+#[test]
 fn doctor_does_not_send_a_copy_of_the_outbox_to_the_file_of_the_original() {
     for is_read_only in [false, true] {
         let mut shop = Shop::stopped_in_directory("outboxd.db", is_read_only);

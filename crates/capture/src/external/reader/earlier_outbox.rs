@@ -1,5 +1,6 @@
 //! Finds the outbox that an application's file already has, also after the two have been moved.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use rusqlite::Connection;
@@ -24,7 +25,7 @@ pub fn is_outbox_of(outbox: &Path, application: &Path) -> Result<bool> {
 }
 
 /// Returns the outbox that a new one at the path `new` would leave behind. Looks where the change log suggests, and
-/// beside `application`. Neither writes nor locks a file, and skips a file that cannot be read.
+/// beside and above `application`. Neither writes nor locks a file, and skips a file that cannot be read.
 ///
 /// For a capture with triggers, an outbox that is still where the log says is left to the reader, which refuses
 /// the log.
@@ -35,7 +36,7 @@ pub fn outbox_left_behind(application: &Path, new: &Path, is_read_only: bool) ->
         return None;
     }
     let owner = marker.and_then(|marker| owner_of_log(&marker, &application));
-    let found = owner.or_else(|| outbox_beside(&application));
+    let found = owner.or_else(|| outbox_nearby(&application));
     found.filter(|outbox| !is_same_file(outbox, new))
 }
 
@@ -52,8 +53,16 @@ fn owner_of_log(marker: &Marker, application: &Path) -> Option<PathBuf> {
     candidates.into_iter().find(|outbox| captured_by(outbox).unwrap_or_default().is_some_and(is_owner))
 }
 
-fn outbox_beside(application: &Path) -> Option<PathBuf> {
-    let outbox = application.with_file_name(DEFAULT_NAME);
+/// A project's outbox is often in a directory above its database. The search ends at a directory such as `/tmp`, where any
+/// user could have put a file.
+fn outbox_nearby(application: &Path) -> Option<PathBuf> {
+    let is_private = |directory: &&Path| directory.metadata().is_ok_and(|found| found.mode() & 0o002 == 0);
+    let above = application.ancestors().skip(2).take_while(is_private);
+    application.parent().into_iter().chain(above).find_map(|directory| outbox_in(directory, application))
+}
+
+fn outbox_in(directory: &Path, application: &Path) -> Option<PathBuf> {
+    let outbox = directory.join(DEFAULT_NAME);
     let file = captured_by(&outbox).unwrap_or_default()?;
     let has_moved_along = |former: &PathBuf| {
         let has_same_name = file.path.file_name() == application.file_name();
