@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use crate::config::{Config, Watch};
 use crate::daemon::broker::BrokerLink;
-use crate::daemon::capture::{CaptureTasks, declared, exclusions};
+use crate::daemon::capture::{CaptureTasks, declared, erasures, exclusions};
 use crate::daemon::duplicate_source::{self, TwinWatch};
 use crate::daemon::gate::GatedBroker;
 use crate::daemon::inboxes::{self, RunningInboxes};
@@ -82,6 +82,7 @@ impl Database {
         let paused = context.store.read(pause::read).await.map_err(store_failure)?;
         let inboxes = load_inboxes(&config, &source, &handlers, &context.store).await?;
         exclusions::finish_before_publishing(&context, config.capture.declarations()).await;
+        erasures::withhold_before_publishing(&context).await.map_err(store_failure)?;
 
         let twin_watch = if is_single_file { Some(TwinWatch::new(&context, &config, &source).await?) } else { None };
         let is_held = twin_watch.as_ref().is_some_and(TwinWatch::is_held_at_start);

@@ -13,6 +13,7 @@
 
 mod baseline;
 pub(super) mod declared;
+pub(super) mod erasures;
 pub(super) mod exclusions;
 pub(super) mod external;
 pub(super) mod first_pass;

@@ -162,20 +162,53 @@ fn restore_on_another_machine_is_repaired_from_the_stream() {
 }
 
 #[test]
-fn erased_row_that_is_deleted_again_before_the_start_is_not_sent() {
-    let world = World::new();
-    let mut node = start_shop(&world);
+fn backup_that_is_copied_back_sends_no_erased_value_but_the_new_row_with_an_erased_id() {
+    let (_site, mut node, receiver) = Site::with_webhook("shop", "crm");
+    node.write_config().expect("write config");
+    execute(&node, PEOPLE);
+    run(&node, "capture add people");
+    // The backup has undelivered events of the rows 1 to 3, and row 3 is already deleted. It lacks row 4.
+    execute(&node, &format!("{ROWS}; DELETE FROM people WHERE id = 3"));
     run(&node, "db backup backup.db");
-    execute(&node, "DELETE FROM people WHERE id = 3");
-    await_outbox(&node, "pending", 0..=0, s(60));
-    run(&node, "erase --aggregate people/3 --reason request --yes");
-    node.stop(s(60)).expect("stop daemon");
-    run(&node, "db restore backup.db");
-    execute(&node, "DELETE FROM people WHERE id = 3");
     node.start().expect("start daemon");
+    await_baseline(&node.database());
+    execute(&node, "INSERT INTO people VALUES (4, 'Di'); DELETE FROM people WHERE id > 1");
     await_outbox(&node, "pending", 0..=0, s(60));
-    let messages = world.client().messages("EVENTS").expect("read stream");
-    assert!(messages.iter().all(|message| !String::from_utf8_lossy(&message.payload).contains("\"Cy\"")));
+    run(&node, "erase --aggregate people/2 --aggregate people/3 --aggregate people/4 --reason request --yes");
+    node.stop(s(60)).expect("stop daemon");
+    let before = receiver.requests().len();
+
+    std::fs::copy(node.dir().join("backup.db"), node.database()).expect("copy");
+    execute(&node, "DELETE FROM people WHERE id = 2; INSERT INTO people VALUES (4, 'Eve')");
+    node.start().expect("start daemon");
+    let sent = || String::from_iter(receiver.requests()[before..].iter().map(|request| request.text()));
+    await_eq("the new row", true, s(60), || sent().contains("\"Eve\""));
+    await_outbox(&node, "pending", 0..=0, s(60));
+    assert!(["\"Bob\"", "\"Cy\"", "\"Di\""].iter().all(|name| !sent().contains(name)), "{}", sent());
+    assert_eq!(node.status().expect("status")["capture"]["erased_rows_returned"], json!(["people/2"]));
+}
+
+#[test]
+fn erased_row_that_is_deleted_again_before_the_start_is_not_sent() {
+    for by_command in [true, false] {
+        let world = World::new();
+        let mut node = start_shop(&world);
+        run(&node, "db backup backup.db");
+        execute(&node, "DELETE FROM people WHERE id = 3");
+        await_outbox(&node, "pending", 0..=0, s(60));
+        run(&node, "erase --aggregate people/3 --reason request --yes");
+        node.stop(s(60)).expect("stop daemon");
+        if by_command {
+            run(&node, "db restore backup.db");
+        } else {
+            std::fs::copy(node.dir().join("backup.db"), node.database()).expect("copy");
+        }
+        execute(&node, "DELETE FROM people WHERE id = 3");
+        node.start().expect("start daemon");
+        await_outbox(&node, "pending", 0..=0, s(60));
+        let messages = world.client().messages("EVENTS").expect("read stream");
+        assert!(messages.iter().all(|message| !String::from_utf8_lossy(&message.payload).contains("\"Cy\"")));
+    }
 }
 
 #[test]

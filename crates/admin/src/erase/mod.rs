@@ -25,6 +25,7 @@ pub(super) mod restore;
 pub mod secrets;
 pub mod stream;
 mod type_names;
+pub mod undone;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -52,8 +52,8 @@ pub fn read_entry(row: &Row<'_>) -> rusqlite::Result<AuditEntry> {
 /// Identifies an entry, so that a file beside the database can find out whether the database has been restored since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditMark {
-    id: i64,
-    at: String,
+    pub id: i64,
+    pub at: String,
 }
 
 impl AuditMark {

@@ -110,8 +110,9 @@ impl LostTail {
             skip_versions(tx, lost, highest)?;
             renumber(tx, &later_events)?;
             reconcile::advance_assets(tx)?;
-            if meta::BASELINE_RESTORED.exists(tx)? {
-                meta::BASELINE_UNKNOWN_LOSS.set(tx)?;
+            // A step of the baseline may already have read that record, and be about to delete it.
+            if let Some(end) = meta::BASELINE_RESTORED.get(tx)? {
+                meta::BASELINE_UNKNOWN_LOSS.set(tx, end)?;
             }
             let events = count(lost.unsigned_abs(), "sent event");
             let detail =

@@ -39,7 +39,8 @@ const TABLES: &str = "CREATE TABLE IF NOT EXISTS header (json TEXT);
     CREATE TABLE deleted (seq INTEGER PRIMARY KEY, capture INTEGER, id TEXT, key TEXT);
     CREATE TABLE owed (capture INTEGER, id TEXT, is_snapshot INTEGER, key TEXT, UNIQUE (capture, id));
     CREATE INDEX owed_order ON owed (capture, is_snapshot);
-    CREATE TABLE erased (name INTEGER PRIMARY KEY, at TEXT, seq INTEGER, restored_to INTEGER, is_reused INTEGER)";
+    CREATE TABLE erased (name INTEGER PRIMARY KEY, at TEXT, seq INTEGER, restored_to INTEGER, reused_at INTEGER,
+        audit_id INTEGER)";
 
 /// A step holds the lock for a fraction of this.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -141,7 +142,7 @@ pub(super) struct Comparison {
 }
 
 impl Header {
-    fn read(file: &Connection) -> Result<Self> {
+    pub(super) fn read(file: &Connection) -> Result<Self> {
         let json: Option<String> = file.fetch_optional("SELECT json FROM header", [], |row| row.get(0))?;
         serde_json::from_str(json.as_deref().unwrap_or("{}")).map_err(|_| ReconcileError::Damaged)
     }
@@ -205,12 +206,14 @@ pub fn exists(conn: &Connection) -> bool {
 
 /// Returns the header without locking the baseline, or `None` if there is no baseline.
 pub(super) fn read_header(conn: &Connection) -> Result<Option<Header>> {
+    open_to_read(conn)?.as_ref().map(Header::read).transpose()
+}
+
+/// Returns `None` if there is no baseline.
+pub(super) fn open_to_read(conn: &Connection) -> Result<Option<Connection>> {
     let Some(database) = database_path(conn).filter(|_| exists(conn)) else { return Ok(None) };
-    let file = Connection::open_with_flags(
-        path(database),
-        OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NOFOLLOW,
-    )?;
-    Header::read(&file).map(Some)
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NOFOLLOW;
+    Ok(Some(Connection::open_with_flags(path(database), flags)?))
 }
 
 /// Makes `file` the baseline of a database.

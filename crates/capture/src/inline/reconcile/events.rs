@@ -50,7 +50,6 @@ impl Session<'_> {
     /// Returns whether it has reached the end of the outbox.
     pub(super) fn apply_events(&mut self) -> Result<bool> {
         let has_owed = self.baseline.file.exists("SELECT 1 FROM owed", [])?;
-        let has_erased = self.baseline.file.exists("SELECT 1 FROM erased", [])?;
         let highest = generation::highest_seq(self.conn)?;
         loop {
             let mut batch = Vec::new();
@@ -60,11 +59,6 @@ impl Session<'_> {
             for event in &batch {
                 if has_owed {
                     self.baseline.file.execute_cached(FORGET_OWED, (event.capture, &event.id))?;
-                }
-                if has_erased && event.change == Change::Created {
-                    let aggregate_type = &self.baseline.header.capture(event.capture).aggregate_type;
-                    let name = AggregateName::new(aggregate_type, &as_text(event.id.as_value()));
-                    self.note_creation(&name, event.seq)?;
                 }
                 self.apply_event(event)?;
             }
@@ -81,15 +75,21 @@ impl Session<'_> {
 
     /// Reads the next events. Returns the last `seq` that it has read, or `None` if it has reached the end of the outbox.
     fn read_batch(&mut self, batch: &mut Vec<RowEvent>) -> Result<Option<Seq>> {
-        const EVENTS: &str = "SELECT seq, aggregate_type, aggregate_id, event_type, payload_json FROM outbox_events
-            WHERE seq > ?1 ORDER BY seq";
+        const EVENTS: &str = "SELECT seq, aggregate_type, aggregate_id, event_type, payload_json, created_at
+            FROM outbox_events WHERE seq > ?1 ORDER BY seq";
         let conn = self.conn;
         let mut statement = conn.prepare_cached(EVENTS).step(STEP)?;
         let mut events = statement.query([self.baseline.header.last_seq]).step(STEP)?;
+        let has_erased = self.baseline.file.exists("SELECT 1 FROM erased", [])?;
         let mut count = 0_usize;
         while let Some(event) = events.next().step(STEP)? {
             let seq = event.get(0).step(STEP)?;
-            batch.extend(self.decode(seq, event)?);
+            let decoded = self.decode(seq, event)?;
+            if has_erased && decoded.as_ref().is_some_and(|decoded| decoded.change == Change::Created) {
+                let [aggregate_type, id, created_at] = [1, 2, 5].map(|column| as_text(event.get_ref_unwrap(column)));
+                self.note_creation(&AggregateName::new(&aggregate_type, &id), seq, &created_at)?;
+            }
+            batch.extend(decoded);
             count += 1;
             let is_late = count.is_multiple_of(CHECK_INTERVAL) && self.is_out_of_time();
             if is_late || batch.len() == BATCH_EVENTS {

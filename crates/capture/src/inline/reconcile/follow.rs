@@ -100,7 +100,7 @@ impl Session<'_> {
     /// skipping the lost `seq` values.
     fn notice_restore(&mut self) -> Result<()> {
         let header = &self.baseline.header;
-        let recorded_end = meta::BASELINE_RESTORED.get(self.conn)?;
+        let recorded_end = meta::BASELINE_RESTORED.get(self.conn)?.or(meta::BASELINE_UNKNOWN_LOSS.get(self.conn)?);
         let last_event = event_id(self.conn, header.last_seq)?;
         let has_last_event = last_event.is_some() && last_event == header.last_event;
         let is_behind =

@@ -42,6 +42,7 @@ use crate::common::table::{self, split_rejection};
 use crate::inline::record::recorded;
 use crate::inline::undone;
 use baseline::{Baseline, Cause, Phase};
+pub use erased::{UndoneErasure, UndoneErasures};
 pub use job::{Job, JobOutcome, JobProgress};
 use outboxd_event::Millis;
 use outboxd_store::outbox::origin;

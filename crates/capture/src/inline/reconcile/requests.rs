@@ -196,7 +196,7 @@ pub fn has_work(conn: &Connection) -> Result<bool> {
     }
     // The receivers of a file that has had no event lose nothing without a baseline: a backfill repairs any gap.
     let lacks_baseline = !baseline::exists(conn) && generation::highest_seq(conn)? > 0;
-    if lacks_baseline || meta::BASELINE_UNFINISHED.exists(conn)? || meta::BASELINE_RESTORED.exists(conn)? {
+    if lacks_baseline || meta::BASELINE_UNFINISHED.exists(conn)? || has_restore(conn)? {
         return recorded(conn).map(|records| !records.is_empty());
     }
     for aggregate_type in meta::BASELINE_GAP.list(conn)? {
@@ -205,6 +205,10 @@ pub fn has_work(conn: &Connection) -> Result<bool> {
         }
     }
     Ok(false)
+}
+
+fn has_restore(conn: &Connection) -> Result<bool> {
+    Ok(meta::BASELINE_RESTORED.exists(conn)? || meta::BASELINE_UNKNOWN_LOSS.exists(conn)?)
 }
 
 /// Makes [`has_work`] true, for a file that is closed before its comparisons have ended.
@@ -220,7 +224,7 @@ pub fn has_requests(conn: &Connection) -> Result<bool> {
 
 /// Records missed changes for the tables that wait for a comparison, because the baseline cannot be used.
 pub fn give_up(tx: &Transaction<'_>) -> Result<()> {
-    let is_restored = meta::BASELINE_RESTORED.exists(tx)? || !meta::BASELINE_LOST.is_empty(tx)?;
+    let is_restored = has_restore(tx)? || !meta::BASELINE_LOST.is_empty(tx)?;
     for (table, spec) in recorded(tx)? {
         if is_restored || has_gap(tx, &spec.aggregate_type)? {
             missed::mark(tx, &table, None)?;

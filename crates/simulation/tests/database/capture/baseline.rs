@@ -326,6 +326,15 @@ fn row_that_reuses_an_erased_id_is_withheld_only_after_a_restore_to_before_the_e
 }
 
 #[test]
+fn unknown_loss_is_reported_although_a_step_has_taken_the_record_of_its_restore() {
+    let file = people();
+    outboxd_store::schema::meta::BASELINE_UNKNOWN_LOSS.set(&file.conn, 0).unwrap();
+    assert!(requests::has_work(&file.conn).unwrap());
+    assert_eq!((file.repair(), file.missed()), (vec![], 1));
+    assert!(!requests::has_requests(&file.conn).unwrap());
+}
+
+#[test]
 fn gap_is_not_left_to_the_baseline_of_another_database() {
     let file = people();
     file.run("UPDATE outboxd_meta SET value = 'another' WHERE key = 'source'");

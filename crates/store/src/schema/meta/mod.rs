@@ -185,8 +185,8 @@ keys! {
     pub BASELINE_GAP: Family<Integer> = "baseline gap ";
     /// The database has gone back to this `seq`, or to a later one.
     pub BASELINE_RESTORED: Key<Integer> = "baseline restored";
-    /// Webhooks have received events that a restore has lost, and that no stream has.
-    pub BASELINE_UNKNOWN_LOSS: Key<Flag> = "baseline unknown loss";
+    /// Webhooks have received events that a restore to this `seq` has lost, and that no stream has.
+    pub BASELINE_UNKNOWN_LOSS: Key<Integer> = "baseline unknown loss";
     /// By aggregate type, a newline and an id: the inbox has changed the row. Without the record, a comparison sends the
     /// row as it is.
     pub BASELINE_INBOUND: Family<Cache> = "baseline inbound ";
