@@ -189,8 +189,8 @@ fn backup_that_is_copied_back_sends_no_erased_value_but_the_new_row_with_an_eras
 }
 
 #[test]
-fn erased_row_that_is_deleted_again_before_the_start_is_not_sent() {
-    for by_command in [true, false] {
+fn erased_row_is_not_sent_by_a_deletion_or_a_backfill_before_the_start() {
+    for (restores, is_deleted) in [(1, true), (2, true), (0, true), (0, false)] {
         let world = World::new();
         let mut node = start_shop(&world);
         run(&node, "db backup backup.db");
@@ -198,16 +198,22 @@ fn erased_row_that_is_deleted_again_before_the_start_is_not_sent() {
         await_outbox(&node, "pending", 0..=0, s(60));
         run(&node, "erase --aggregate people/3 --reason request --yes");
         node.stop(s(60)).expect("stop daemon");
-        if by_command {
-            run(&node, "db restore backup.db");
-        } else {
+        if restores == 0 {
             std::fs::copy(node.dir().join("backup.db"), node.database()).expect("copy");
         }
-        execute(&node, "DELETE FROM people WHERE id = 3");
+        for _ in 0..restores {
+            run(&node, "db restore backup.db");
+        }
+        if is_deleted {
+            execute(&node, "DELETE FROM people WHERE id = 3");
+        } else {
+            run(&node, "capture backfill people");
+        }
         node.start().expect("start daemon");
         await_outbox(&node, "pending", 0..=0, s(60));
         let messages = world.client().messages("EVENTS").expect("read stream");
-        assert!(messages.iter().all(|message| !String::from_utf8_lossy(&message.payload).contains("\"Cy\"")));
+        let has_values = messages.iter().any(|message| String::from_utf8_lossy(&message.payload).contains("\"Cy\""));
+        assert!(!has_values, "{restores} restores, deleted: {is_deleted}");
     }
 }
 

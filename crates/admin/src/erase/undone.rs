@@ -7,6 +7,7 @@
 //! |---|---|
 //! | from before the erasure | erased again. A captured deletion stays, with only its key. |
 //! | a later deletion, unless a new row has been created with the id | sent with only its key, because the row is reported |
+//! | a later snapshot, under the same condition | erased too, and the row is reported |
 //! | any other later event | left alone, because it may be about somebody else |
 
 use std::collections::BTreeMap;
@@ -30,8 +31,9 @@ use outboxd_store::sqlite::values::text;
 /// The undelivered events of one aggregate that have erased values.
 #[derive(Debug, Default)]
 struct ExposedEvents {
-    earlier: Vec<Seq>,
-    has_later_deletion: bool,
+    to_erase: Vec<Seq>,
+    /// A later event shows that the restore has brought the row back.
+    has_returned: bool,
     is_reused: bool,
 }
 
@@ -48,7 +50,7 @@ impl ReturnedEvents {
         }
         let mut found = BTreeMap::new();
         for (name, events) in read_undelivered(conn, &erasures)? {
-            let has_values = !events.earlier.is_empty() || events.has_later_deletion;
+            let has_values = !events.to_erase.is_empty() || events.has_returned;
             if has_values && !erasures.get(&name).map_or(Ok(true), |erasure| was_repeated(conn, &name, erasure))? {
                 found.insert(name, events);
             }
@@ -61,13 +63,13 @@ impl ReturnedEvents {
         let eraser = Eraser::new(tx, true)?;
         for (name, events) in &self.0 {
             // Deleting an undelivered event releases those behind it, so they go first.
-            for seq in events.earlier.iter().rev() {
+            for seq in events.to_erase.iter().rev() {
                 let is_reduced = is_deletion(tx, *seq)? && deletions::reduce(&eraser, *seq)?;
                 if !is_reduced {
                     outbound::erase_event(&eraser, *seq)?;
                 }
             }
-            if events.has_later_deletion {
+            if events.has_returned {
                 meta::ERASED_ROW_RETURNED.of(name).set(tx)?;
             }
         }
@@ -79,6 +81,7 @@ fn read_undelivered(conn: &Connection, erasures: &UndoneErasures) -> Result<BTre
     const SQL: &str = concat!(
         "SELECT aggregate_type, aggregate_id, seq, event_type, ",
         committed_at!(),
+        r#", instr(payload_json, '"capture":') > 0"#,
         " FROM outbox_events WHERE seq > ?1 AND NOT ",
         deletions::is_reduced!(),
         " AND NOT ",
@@ -97,11 +100,17 @@ fn read_undelivered(conn: &Connection, erasures: &UndoneErasures) -> Result<BTre
         // A restored database assigns the lost `seq` values again, and an application can choose `created_at`.
         let times = time::parse(&text(event, 4).step(FIND)?).zip(time::parse(&erasure.at));
         let is_earlier = seq <= erasure.last_seq && times.is_some_and(|(committed, erased)| committed <= erased);
+        let is_captured: bool = event.get(5).step(FIND)?;
         let exposed = found.entry(name).or_default();
         match change {
-            _ if is_earlier => exposed.earlier.push(seq),
+            _ if is_earlier => exposed.to_erase.push(seq),
             Some(".created") => exposed.is_reused = true,
-            Some(".deleted") => exposed.has_later_deletion |= !exposed.is_reused,
+            _ if exposed.is_reused => {}
+            Some(".deleted") if is_captured => exposed.has_returned = true,
+            Some(".snapshot") if is_captured => {
+                exposed.to_erase.push(seq);
+                exposed.has_returned = true;
+            }
             _ => {}
         }
     }

@@ -5,16 +5,19 @@
 //! set once the database has gone back to before the erasure. `reused_at` is the `seq` of the event that has created a
 //! new row with the same id.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use rusqlite::Connection;
 use twox_hash::XxHash64;
 
 use super::baseline::{self, Header};
+use super::requests::Record;
 use super::{Result, STEP, Session};
 use outboxd_event::{AggregateName, Seq};
 use outboxd_store::outbox::audit::AuditMark;
+use outboxd_store::outbox::delivered::delivered_seq;
 use outboxd_store::outbox::{generation, origin};
+use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::Step;
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::values::text;
@@ -32,7 +35,7 @@ pub struct UndoneErasure {
     pub last_seq: Seq,
 }
 
-/// The erasures that a restore has undone.
+/// The erasures that a restore has undone, except those whose id receivers already know for a new row.
 #[derive(Debug, Default)]
 pub struct UndoneErasures(HashMap<i64, UndoneErasure>);
 
@@ -40,9 +43,10 @@ impl UndoneErasures {
     /// Does not depend on the daemon having noticed the restore, and writes nothing.
     pub fn read(conn: &Connection) -> Result<Self> {
         const SQL: &str = "SELECT name, at, seq, audit_id, restored_to IS NOT NULL FROM erased
-            WHERE audit_id IS NOT NULL ORDER BY at DESC";
+            WHERE audit_id IS NOT NULL AND (reused_at IS NULL OR reused_at > ?1) ORDER BY at DESC";
         let Some(file) = baseline::open_to_read(conn)? else { return Ok(Self::default()) };
-        let erasures: Vec<(i64, String, Seq, i64, bool)> = file.fetch_all(SQL, [], |row| row.try_into())?;
+        let erasures: Vec<(i64, String, Seq, i64, bool)> =
+            file.fetch_all(SQL, [delivered_seq(conn)?], |row| row.try_into())?;
         if erasures.is_empty() || Header::read(&file)?.is_of_other_database(&origin::source(conn)?) {
             return Ok(Self::default());
         }
@@ -113,6 +117,26 @@ impl Session<'_> {
         const SQL: &str = "UPDATE erased SET reused_at = ?2
             WHERE name = ?1 AND reused_at IS NULL AND (seq < ?2 OR at <> '' AND at < ?3)";
         Ok(self.baseline.file.execute_cached(SQL, (hash(&name.to_string()), seq, created_at)).map(drop)?)
+    }
+
+    /// Ends the report of each erased row that a new row has replaced. Until the new row has been delivered, the report
+    /// keeps the values out of the old row's deletion.
+    pub(super) fn end_reports_of_reused_ids(&mut self) -> Result<()> {
+        const REUSED: &str = "SELECT name FROM erased WHERE reused_at <= ?1";
+        if meta::ERASED_ROW_RETURNED.is_empty(self.conn)? {
+            return Ok(());
+        }
+        let reused = self.baseline.file.fetch_all(REUSED, [self.baseline.header.settled], |row| row.get(0))?;
+        let reused = HashSet::<i64>::from_iter(reused);
+        if reused.is_empty() {
+            return Ok(());
+        }
+        for name in meta::ERASED_ROW_RETURNED.list(self.conn)? {
+            if reused.contains(&hash(&name)) {
+                self.applied.extend(Record::read(self.conn, meta::ERASED_ROW_RETURNED.of(&name).name())?);
+            }
+        }
+        Ok(())
     }
 
     /// Notes that the database has gone back to `end`.

@@ -198,6 +198,7 @@ impl<'a> Session<'a> {
         }
         let mut action = None;
         if self.follow()? {
+            self.end_reports_of_reused_ids()?;
             self.schedule(settings.verify_before)?;
             action = self.advance_comparisons(settings, &mut stepped)?;
         }

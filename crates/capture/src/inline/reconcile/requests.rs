@@ -52,7 +52,7 @@ pub fn compare_after_gap(tx: &Transaction<'_>, aggregate_type: &str) -> Result<b
     Ok(true)
 }
 
-/// Reports an erased row if `restored` has it again and `replaced` did not have it.
+/// Reports an erased row if `restored` has it again, and `replaced` did not have it or has reported it too.
 pub fn report_if_returned(
     restored: &Transaction<'_>,
     replaced: &Connection,
@@ -61,7 +61,11 @@ pub fn report_if_returned(
 ) -> Result<()> {
     let Some(plan) = current_plan(restored, &row.kind)? else { return Ok(()) };
     let has_row = |conn| RowReader::new(conn, &plan).find(&row.id).is_ok_and(|found| found.is_some());
-    if has_row(restored) && !has_row(replaced) { meta::ERASED_ROW_RETURNED.of(name).set(restored) } else { Ok(()) }
+    let report = meta::ERASED_ROW_RETURNED.of(name);
+    // The replaced database may be damaged.
+    let was_reported = report.exists(replaced).unwrap_or(false);
+    let has_returned = has_row(restored) && (was_reported || !has_row(replaced));
+    if has_returned { report.set(restored) } else { Ok(()) }
 }
 
 pub fn has_gap(conn: &Connection, aggregate_type: &str) -> Result<bool> {

@@ -305,6 +305,22 @@ fn backfill_skips_an_erased_row_while_it_is_reported() {
 }
 
 #[test]
+fn report_of_an_erased_row_ends_when_a_new_row_with_its_id_has_been_delivered() {
+    let mut file = people();
+    file.back_up();
+    file.run("DELETE FROM people WHERE id = 2");
+    file.erase(2);
+    file.copy_backup_over(true);
+    file.repair();
+    file.run("DELETE FROM people WHERE id = 2; INSERT INTO people VALUES (2, 'somebody else')");
+    file.repair();
+    assert_eq!(returned::list(&file.conn).unwrap(), ["people/2"], "the deletion still has to lose its values");
+    file.publish_all();
+    file.repair();
+    assert_eq!(returned::list(&file.conn).unwrap(), NOTHING);
+}
+
+#[test]
 fn row_that_reuses_an_erased_id_is_withheld_only_after_a_restore_to_before_the_erasure() {
     for (is_backup_older, expected) in [(false, &["people.snapshot 3"][..]), (true, &[])] {
         let mut file = people();
