@@ -112,10 +112,18 @@ fn tables_dropped_by_alembic_are_restored_and_the_advice_prevents_it() {
     assert!(output.contains("orders is captured as before"), "{output}");
     assert_eq!(tables(&node), outboxd_tables);
     sql("UPDATE orders SET state = 'shipped'").expect("writes succeed again");
-    await_published(&node, 1, s(30));
-    let messages = world.client().messages("EVENTS").expect("the stream");
-    let versions: Vec<&str> = messages.iter().map(|m| m.header("Outboxd-Aggregate-Version")).collect();
-    assert_eq!(versions, ["1", "2"], "a version was reused");
+    // The comparison that follows the reset can add a snapshot, if the update races with it.
+    let messages = eventually("the update is published", s(30), || {
+        let messages = world.client().messages("EVENTS").map_err(|error| error.to_string())?;
+        let types = messages.iter().map(|message| message.header("ce-type"));
+        let changes = Vec::from_iter(types.filter(|event_type| *event_type != "order.snapshot"));
+        if changes == ["order.created", "order.updated"] { Ok(messages) } else { Err(format!("{changes:?}")) }
+    });
+    for (message, version) in messages.iter().zip(1..) {
+        assert_eq!(message.header("Outboxd-Aggregate-Version"), version.to_string(), "a version was reused");
+    }
+    let last = messages.last().expect("a message");
+    assert!(String::from_utf8_lossy(&last.payload).contains("shipped"));
     assert_eq!(messages[0].header("ce-source"), messages[1].header("ce-source"));
 
     configure_alembic(&node, &advice);
