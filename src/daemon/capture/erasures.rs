@@ -4,24 +4,29 @@ use rusqlite::Connection;
 
 use crate::database::DatabaseContext;
 use outboxd_admin::erase::undone::ReturnedEvents;
-use outboxd_capture::inline::reconcile::ReconcileError;
+use outboxd_capture::inline::reconcile::{ReconcileError, baseline};
 use outboxd_core::maintenance::direct;
 use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// Runs before the relay starts, and so without the writer.
 ///
 /// # Errors
-/// Fails if the events cannot be changed, because the relay would send them.
+/// Fails if the erasures cannot be read or the events cannot be changed, because the relay could send erased values.
 pub(in crate::daemon) async fn withhold_before_publishing(context: &DatabaseContext) -> Result<(), StoreError> {
     let tenant = context.shared_status.tenant();
     let events = match context.store.read(|conn: &Connection| Ok(ReturnedEvents::find(conn))).await? {
         Ok(Some(events)) => events,
         Ok(None) => return Ok(()),
         Err(ReconcileError::Database(error)) => return Err(error),
-        // The comparisons report row hashes that cannot be used, and record them again.
         Err(error) => {
-            tracing::debug!(tenant, error = %chain(&error), "cannot read the erasures in the row hashes");
-            return Ok(());
+            let hashes = baseline::path(context.store.path());
+            let why = format!(
+                "{} cannot be read, so erased values that a restore has brought back could be sent: {}; make the file \
+                 accessible to this user, or delete it to have the row hashes recorded again",
+                hashes.display(),
+                chain(&error)
+            );
+            return Err(StoreError::NoAccess { why });
         }
     };
     let path = context.store.path().to_owned();

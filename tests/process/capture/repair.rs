@@ -148,6 +148,24 @@ fn backup_from_before_the_outbox_is_refused_with_advice_for_that_file() {
 }
 
 #[test]
+fn start_fails_while_the_row_hashes_cannot_be_opened_but_not_if_they_are_damaged() {
+    let world = World::new();
+    let mut node = start_shop(&world);
+    node.stop(s(60)).expect("stop daemon");
+    let hashes = baseline::path(&node.database());
+    std::fs::remove_file(&hashes).expect("remove baseline");
+    std::fs::create_dir(&hashes).expect("create directory");
+    assert!(node.start().is_err());
+    assert_contains(&node.log(), &["outboxd.hashes cannot be read", "delete it"]);
+
+    std::fs::remove_dir(&hashes).expect("remove directory");
+    std::fs::write(&hashes, [b'x'; 4096]).expect("damage baseline");
+    node.start().expect("start daemon");
+    execute(&node, "INSERT INTO people VALUES (4, 'Di')");
+    await_names(&world, &["Ann", "Bob", "Cy", "Di"]);
+}
+
+#[test]
 fn restore_on_another_machine_is_repaired_from_the_stream() {
     let world = World::new();
     let mut node = start_shop(&world);

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rusqlite::{Connection, ErrorCode, OpenFlags};
+use rusqlite::{Connection, OpenFlags};
 use serde::{Deserialize, Serialize};
 
 use super::{ReconcileError, Result, rows};
@@ -209,11 +209,23 @@ pub(super) fn read_header(conn: &Connection) -> Result<Option<Header>> {
     open_to_read(conn)?.as_ref().map(Header::read).transpose()
 }
 
-/// Returns `None` if there is no baseline.
+/// Returns `None` if there is no baseline. The connection may write, so that it can roll back an interrupted step.
 pub(super) fn open_to_read(conn: &Connection) -> Result<Option<Connection>> {
     let Some(database) = database_path(conn).filter(|_| exists(conn)) else { return Ok(None) };
-    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NOFOLLOW;
-    Ok(Some(Connection::open_with_flags(path(database), flags)?))
+    connect(path(database)).map(Some)
+}
+
+fn connect(path: PathBuf) -> Result<Connection> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NOFOLLOW;
+    let opened = Connection::open_with_flags(&path, flags);
+    let file = opened.map_err(|error| ReconcileError::File { path, why: error.to_string() })?;
+    file.busy_timeout(BUSY_TIMEOUT)?;
+    Ok(file)
+}
+
+/// Returns false for a file that is still empty, and for one that another release has written.
+pub(super) fn has_current_format(file: &Connection) -> Result<bool> {
+    Ok(file.pragma_query_value(None, "user_version", |row| row.get::<_, i64>(0))? == FORMAT)
 }
 
 /// Makes `file` the baseline of a database.
@@ -247,10 +259,7 @@ impl Baseline {
             let created = lock_file::open_lock_file(&path, database, true);
             created.map_err(|error| ReconcileError::File { path: path.clone(), why: error.to_string() })?;
         }
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NOFOLLOW;
-        let file = Connection::open_with_flags(&path, flags)
-            .map_err(|error| ReconcileError::File { path, why: error.to_string() })?;
-        file.busy_timeout(BUSY_TIMEOUT)?;
+        let file = connect(path)?;
         file.execute_batch("PRAGMA cache_size = -8192; PRAGMA secure_delete = ON; BEGIN IMMEDIATE")?;
         match file.pragma_query_value(None, "user_version", |row| row.get(0))? {
             FORMAT => {}
@@ -306,13 +315,7 @@ impl Baseline {
 
 /// Deletes the baseline if `error` shows that it is damaged, and returns the error to report.
 pub(super) fn delete_if_damaged(database: &Path, error: ReconcileError) -> ReconcileError {
-    let is_damaged = match &error {
-        ReconcileError::Baseline(cause) => {
-            matches!(cause.sqlite_error_code(), Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
-        }
-        other => matches!(other, ReconcileError::Damaged),
-    };
-    if is_damaged { delete(database).err().unwrap_or(ReconcileError::Damaged) } else { error }
+    if error.is_damage() { delete(database).err().unwrap_or(ReconcileError::Damaged) } else { error }
 }
 
 fn delete(database: &Path) -> Result<()> {

@@ -40,11 +40,21 @@ pub struct UndoneErasure {
 pub struct UndoneErasures(HashMap<i64, UndoneErasure>);
 
 impl UndoneErasures {
-    /// Does not depend on the daemon having noticed the restore, and writes nothing.
+    /// Does not depend on the daemon having noticed the restore, and changes nothing. A damaged baseline has none.
     pub fn read(conn: &Connection) -> Result<Self> {
+        match Self::try_read(conn) {
+            Err(error) if error.is_damage() => Ok(Self::default()),
+            result => result,
+        }
+    }
+
+    fn try_read(conn: &Connection) -> Result<Self> {
         const SQL: &str = "SELECT name, at, seq, audit_id, restored_to IS NOT NULL FROM erased
             WHERE audit_id IS NOT NULL AND (reused_at IS NULL OR reused_at > ?1) ORDER BY at DESC";
         let Some(file) = baseline::open_to_read(conn)? else { return Ok(Self::default()) };
+        if !baseline::has_current_format(&file)? {
+            return Ok(Self::default());
+        }
         let erasures: Vec<(i64, String, Seq, i64, bool)> =
             file.fetch_all(SQL, [delivered_seq(conn)?], |row| row.try_into())?;
         if erasures.is_empty() || Header::read(&file)?.is_of_other_database(&origin::source(conn)?) {

@@ -66,6 +66,16 @@ pub enum ReconcileError {
 }
 
 impl ReconcileError {
+    /// Returns whether the baseline is lost, and has to be recorded again.
+    fn is_damage(&self) -> bool {
+        use rusqlite::ErrorCode::{DatabaseCorrupt, NotADatabase};
+        match self {
+            Self::Baseline(cause) => matches!(cause.sqlite_error_code(), Some(DatabaseCorrupt | NotADatabase)),
+            Self::Damaged => true,
+            Self::Database(_) | Self::File { .. } => false,
+        }
+    }
+
     /// Returns whether the same work may succeed later without any action.
     pub fn is_temporary(&self) -> bool {
         match self {

@@ -290,6 +290,25 @@ fn erased_rows_that_a_restore_brings_back_are_reported_and_not_sent() {
 }
 
 #[test]
+fn undone_erasures_are_read_from_a_baseline_whose_step_was_interrupted() {
+    let mut file = people();
+    file.back_up();
+    file.run("DELETE FROM people WHERE id = 2");
+    file.erase(2);
+    file.copy_backup_over(true);
+    // The copies of both files are what a crash in this transaction would leave.
+    let hashes = baseline::path(&file.path);
+    let files = [hashes.clone(), hashes.with_extension("hashes-journal")];
+    let step = rusqlite::Connection::open(&hashes).unwrap();
+    step.execute_batch("BEGIN; DELETE FROM erased").unwrap();
+    step.cache_flush().unwrap();
+    let crashed = files.map(|path| (std::fs::read(&path).unwrap(), path));
+    drop(step);
+    crashed.into_iter().for_each(|(bytes, path)| std::fs::write(path, bytes).unwrap());
+    assert!(!reconcile::UndoneErasures::read(&file.conn).unwrap().is_empty());
+}
+
+#[test]
 fn backfill_skips_an_erased_row_while_it_is_reported() {
     let mut file = people();
     file.back_up();
