@@ -1,7 +1,7 @@
 //! What happens to the two files in ordinary use. No test here repairs anything with a command.
 
 use std::process::Stdio;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use outboxd_lab::isolation::isolated_command;
@@ -57,30 +57,34 @@ fn in_journal_modes(modes: &[&'static str], test: fn(Shop)) {
     });
 }
 
+/// The number of writes is fixed, so that a slow machine does not also get more events to deliver.
 fn write_through_kills(mut shop: Shop) {
-    let conn = shop.connect();
-    let is_done = AtomicBool::new(false);
-    let changes = std::thread::scope(|scope| {
-        let is_done = &is_done;
-        let writer = scope.spawn(move || {
-            let mut changes = 0;
-            for i in (0..3_000).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+    const WRITES_PER_KILL: usize = 150;
+    const WRITES_BEFORE_KILL: usize = 30;
+    let mut conn = shop.connect();
+    let mut changes = 0;
+    for round in 0..3 {
+        let (kill, is_kill_due) = mpsc::channel();
+        let writer = std::thread::spawn(move || {
+            for count in 0..WRITES_PER_KILL {
+                if count == WRITES_BEFORE_KILL {
+                    kill.send(()).expect("the test waits");
+                }
+                let i = round * WRITES_PER_KILL + count;
                 let sql = match i % 7 {
                     0 => format!("DELETE FROM notes WHERE id = {}", i % 10),
                     _ => format!("INSERT OR REPLACE INTO notes VALUES ({}, 'body {i}')", i % 10),
                 };
                 changes += conn.execute(&sql, []).expect("write");
-                std::thread::sleep(Duration::from_millis(2));
+                std::thread::sleep(Duration::from_millis(5));
             }
-            changes
+            (conn, changes)
         });
-        for _ in 0..3 {
-            shop.node.kill().expect("kill");
-            shop.node.start().expect("start daemon");
-        }
-        is_done.store(true, Ordering::Relaxed);
-        writer.join().expect("the application ends")
-    });
+        is_kill_due.recv().expect("the application writes");
+        shop.node.kill().expect("kill");
+        shop.node.start().expect("start daemon");
+        (conn, changes) = writer.join().expect("the application ends");
+    }
     await_in("every change", changes + 1.., TIMEOUT, || shop.events().len());
     shop.assert_replay_equals_table();
     shop.await_idle();
