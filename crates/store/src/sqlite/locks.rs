@@ -164,20 +164,23 @@ impl LockInspector {
 
     /// Returns which snapshots other processes are reading, and whether one of them is writing.
     pub fn locks(&self) -> LockState {
-        let mut held = [false; READ_MARKS];
-        if self.conflicting_lock(LockKind::Exclusive, FIRST_READ_LOCK, READ_LOCKS).is_some() {
-            // An exclusive lock on a mark belongs to a checkpoint, not to a reader.
-            let is_shared = |lock: HeldLock| lock.kind == LockKind::Shared;
-            held = std::array::from_fn(|mark| {
-                self.conflicting_lock(LockKind::Exclusive, FIRST_READ_LOCK + mark as u64, 1).is_some_and(is_shared)
-            });
-        }
-        let header = self.header();
+        let (header, held) = probe_between_commits(|| self.header(), || self.held_read_marks());
         let mut locks = LockState { snapshot: header.commits, is_writing: self.is_writing(), ..LockState::default() };
         for mark in (0..READ_MARKS).filter(|mark| held[*mark]) {
             *(if header.is_current(mark) { &mut locks.current } else { &mut locks.stale }) |= 1 << mark;
         }
         locks
+    }
+
+    fn held_read_marks(&self) -> [bool; READ_MARKS] {
+        if self.conflicting_lock(LockKind::Exclusive, FIRST_READ_LOCK, READ_LOCKS).is_none() {
+            return [false; READ_MARKS];
+        }
+        // An exclusive lock on a mark belongs to a checkpoint, not to a reader.
+        let is_shared = |lock: HeldLock| lock.kind == LockKind::Shared;
+        std::array::from_fn(|mark| {
+            self.conflicting_lock(LockKind::Exclusive, FIRST_READ_LOCK + mark as u64, 1).is_some_and(is_shared)
+        })
     }
 
     fn conflicting_lock(&self, kind: LockKind, start: u64, length: u64) -> Option<HeldLock> {
@@ -196,5 +199,54 @@ impl LockInspector {
             Some(name) => format!("process {pid} ({name})"),
             None => format!("process {pid}"),
         })
+    }
+}
+
+/// Returns the result of `probe` together with the header that it belongs to, unless commits keep interrupting it.
+///
+/// With a later header, the read mark of the transaction that has just committed would look like that of a reader on an
+/// older snapshot, and the daemon would stop yielding.
+fn probe_between_commits<T>(
+    mut read_header: impl FnMut() -> WalIndexHeader,
+    mut probe: impl FnMut() -> T,
+) -> (WalIndexHeader, T) {
+    const RETRIES: usize = 2;
+    let mut before = read_header();
+    let mut retries = 0;
+    loop {
+        let result = probe();
+        let after = read_header();
+        if after.commits == before.commits || retries == RETRIES {
+            return (after, result);
+        }
+        before = after;
+        retries += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn locks_are_probed_again_if_a_commit_came_between_them_and_the_header() {
+        let probe = |commits: &[u32]| {
+            let mut commits = commits.iter();
+            let mut probes = 0;
+            let read_header = || {
+                let mut header = WalIndexHeader::default();
+                header.commits = *commits.next().unwrap();
+                header
+            };
+            let count_probe = || {
+                probes += 1;
+                probes
+            };
+            let (header, last_probe) = probe_between_commits(read_header, count_probe);
+            (header.commits, last_probe)
+        };
+        assert_eq!(probe(&[1, 1]), (1, 1));
+        assert_eq!(probe(&[1, 2, 2]), (2, 2));
+        assert_eq!(probe(&[1, 2, 3, 4]), (4, 3));
     }
 }
