@@ -18,7 +18,7 @@ groups:
           summary: outboxd on {{ $labels.instance }} is not responding
           description: >-
             Events are kept in the database and published when the daemon is running again. On the host, run
-            `systemctl status outboxd` and `journalctl -u outboxd -n 50`.
+            `systemctl status 'outboxd*'` and `journalctl -u 'outboxd*' -n 50`.
           runbook_url: docs/troubleshooting.md#outboxddown
 
       - alert: OutboxdLate

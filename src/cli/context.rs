@@ -34,6 +34,8 @@ pub(crate) struct Context {
     problems: Option<Problems>,
     sockets: Vec<PathBuf>,
     broker_setting: BrokerSetting,
+    /// The keys and paths of the credentials that this user can read only while the service runs.
+    transient_credentials: Vec<(String, PathBuf)>,
     /// Whether `outboxd dev` is running on the database, and its server replaces the configured one.
     has_private_broker: bool,
     /// Whether the command runs on the files of all tenants, and this is one of them.
@@ -89,7 +91,8 @@ impl Context {
     pub(super) fn for_tenant(&self, name: &str) -> Self {
         let problems = self.problems.clone();
         let sockets = self.sockets.clone();
-        Self { config: self.config.for_tenant(name), problems, sockets, ..*self }
+        let transient_credentials = self.transient_credentials.clone();
+        Self { config: self.config.for_tenant(name), problems, sockets, transient_credentials, ..*self }
     }
 
     /// Like [`Context::for_tenant`], for a command that covers all files.
@@ -125,6 +128,7 @@ impl Context {
             (false, _) => {}
         }
         let sockets = socket::candidates(config.admin.socket.as_deref(), &config.database.path);
+        let redirected = options.inherited.as_ref().map(|inherited| inherited.redirect_files(&mut config));
         let directory = DevDirectory::of(&config.database.path);
         let private_port = directory.running_port();
         if let Some(port) = private_port {
@@ -135,6 +139,7 @@ impl Context {
             problems,
             sockets,
             broker_setting,
+            transient_credentials: redirected.unwrap_or_default(),
             has_private_broker: private_port.is_some(),
             is_one_of_many: false,
         })
@@ -160,6 +165,11 @@ impl Context {
     /// Returns whether the configuration names the server of a running `outboxd dev`.
     pub(crate) fn has_private_broker(&self) -> bool {
         self.has_private_broker
+    }
+
+    /// Returns the key and the path of a file in `[nats]` that this user can read only while the service runs.
+    pub(super) fn transient_nats_credential(&self) -> Option<&(String, PathBuf)> {
+        self.transient_credentials.iter().find(|(key, _)| key.starts_with("nats."))
     }
 
     /// Returns the path of the database.
@@ -203,6 +213,12 @@ impl Context {
     /// Returns whether a daemon is starting. Call it after a request has found no daemon.
     pub(super) fn is_daemon_starting(&self) -> bool {
         starting::is_starting(&self.sockets)
+    }
+
+    /// Returns whether a daemon holds the socket, whether or not it answers this user.
+    pub(super) fn has_daemon(&self) -> bool {
+        // A bare connection is cheaper than a status.
+        starting::is_starting(&self.sockets) || !matches!(self.send(&Request::Status), RequestOutcome::NoDaemon)
     }
 
     /// Returns the request for the status of the database, which may be a tenant's.

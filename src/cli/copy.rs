@@ -99,7 +99,7 @@ pub(super) struct CopyFiles {
     source: PathBuf,
     /// Database with the copy [default: database.path]
     #[arg(value_hint = ValueHint::FilePath)]
-    copy: Option<PathBuf>,
+    pub(super) copy: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]

@@ -17,8 +17,9 @@ use crate::cli::tenants::selection::Presence;
 use crate::cli::tenants::{self, FileUse, Scope};
 use crate::cli::{CliError, Exit, findings, render};
 use crate::config::LoadOptions;
-use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
+use crate::control::status::Status;
+use crate::control::supervision::Supervision;
 pub(super) use args::DbCommand;
 use outboxd_admin::maintenance::check::{self, Level};
 use outboxd_admin::maintenance::lock::ExclusiveLock;
@@ -84,10 +85,6 @@ fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
     render::with_exit(findings::show(&findings, Format::new(json, true)), exit)
 }
 
-fn is_daemon_running(context: &Context) -> bool {
-    !matches!(context.send(&Request::Status), RequestOutcome::NoDaemon)
-}
-
 /// Makes sure that no daemon uses the database while its tables or its file are removed.
 ///
 /// A daemon of tenants keeps serving the others, and leaves this file closed for as long as the returned lock is held.
@@ -96,9 +93,11 @@ fn exclude_daemon(context: &Context) -> Result<Option<ExclusiveLock>, CliError> 
     if context.config().tenant.is_some() {
         return Ok(path.exists().then(|| ExclusiveLock::acquire(path)).transpose()?);
     }
-    if !is_daemon_running(context) {
-        return Ok(None);
-    }
+    let pid = match context.ask::<Status>(&Request::Status) {
+        Ok(None) => return Ok(None),
+        Ok(Some(status)) => status.pid,
+        Err(_) => None,
+    };
     let message = format!("a daemon is running on {}; nothing was changed", path.display());
-    Err(CliError::failure(message).fix("stop it with `systemctl stop outboxd` and try again"))
+    Err(CliError::failure(message).fix(format!("{}, and try again", Supervision::of(pid).instruction("stop"))))
 }

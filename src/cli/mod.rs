@@ -27,6 +27,7 @@ mod findings;
 mod first_pass;
 mod help;
 mod inbox;
+mod inputs;
 #[cfg(feature = "lab")]
 mod lab;
 #[cfg(not(feature = "lab"))]
@@ -105,6 +106,13 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> Exit {
     })
 }
 
+/// Returns what the arguments of `outboxd run` say about the configuration, or `None` for any other arguments.
+fn daemon_flags(arguments: Vec<String>) -> Option<LoadOptions> {
+    let cli = Cli::try_parse_from(["outboxd".to_owned()].into_iter().chain(arguments)).ok()?;
+    let Command::Run(args) = cli.command else { return None };
+    Some(args.add_to(LoadOptions { path: cli.config, database: cli.database, ..LoadOptions::default() }))
+}
+
 /// Returns whether a command without a daemon sends to the configured stream or webhooks, or deletes from them.
 fn changes_destinations(command: &Command) -> bool {
     matches!(
@@ -115,7 +123,8 @@ fn changes_destinations(command: &Command) -> bool {
 
 fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     // Commands that talk to the daemon load leniently, so that an invalid file does not lock the operator out.
-    let load = LoadOptions { tenant: cli.tenant, ..LoadOptions::from_process(cli.config, cli.database) };
+    let own = LoadOptions { tenant: cli.tenant, ..LoadOptions::from_process(cli.config, cli.database) };
+    let (load, service) = inputs::resolve(own, &cli.command)?;
     load.target(load.tenant.clone().map_or(Tenants::None, Tenants::One)).install();
     let find = || Context::load_any(&load);
     let available = || Context::load_lenient(&load).and_then(maintenance::reject_during_maintenance);
@@ -166,7 +175,9 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
             Scope::Tenants(all) => verify::all_tenants::verify(&all, since, repair, json.json),
         },
         Command::Erase(args) => args.change.json.print(&erase::erase(&load, &args)?),
-        Command::Doctor { json, verbose } => doctor::doctor(&load, findings::Format::new(json.json, verbose)),
+        Command::Doctor { json, verbose } => {
+            doctor::doctor(&load, service.as_ref(), findings::Format::new(json.json, verbose))
+        }
         Command::Demo { fast, keep } => lab::demo(fast, keep),
         Command::Bench(options) => lab::bench(options),
         Command::Explain { code, json } => json.print(&explain::explain(&code)?),

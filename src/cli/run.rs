@@ -47,19 +47,27 @@ pub(crate) struct RunArgs {
     source_column: Option<String>,
 }
 
+impl RunArgs {
+    /// Adds the flags that override the configuration.
+    pub(super) fn add_to(self, load: LoadOptions) -> LoadOptions {
+        LoadOptions {
+            webhook: self.webhook,
+            webhook_secret_file: self.webhook_secret_file,
+            capture_from: self.capture_from,
+            read_only: self.read_only,
+            capture: self.capture,
+            capture_query: self.capture_query,
+            copy: self.copy,
+            source_column: self.source_column,
+            ..load
+        }
+    }
+}
+
 /// Loads the configuration, initializes logging and runs the daemon until it exits.
 pub(crate) fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
-    let load = LoadOptions {
-        webhook: args.webhook,
-        webhook_secret_file: args.webhook_secret_file,
-        capture_from: args.capture_from,
-        read_only: args.read_only,
-        capture: args.capture,
-        capture_query: args.capture_query,
-        copy: args.copy,
-        source_column: args.source_column,
-        ..load
-    };
+    let grace = args.grace;
+    let load = args.add_to(load);
     config::check_discovered_file(&load).map_err(|problems| context::report_problems(&problems))?;
     let loaded = config::load(&load).map_err(|problems| context::report_problems(&problems))?;
     // The log is read in other directories.
@@ -69,7 +77,7 @@ pub(crate) fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
     let database = absolute(&load.database).or(is_implied.then(|| loaded.config.database.path.clone()));
     LoadOptions { path: absolute(&load.path), database, ..load.clone() }.target(tenants).install();
     let logging = init_logging(&loaded.config.log.level, loaded.config.log.format)?;
-    Ok(daemon::run(loaded, RunOptions { grace: args.grace, load, handlers: Handlers::default() }, Some(logging)))
+    Ok(daemon::run(loaded, RunOptions { grace, load, handlers: Handlers::default() }, Some(logging)))
 }
 
 pub(super) fn init_logging(level: &str, format: LogFormat) -> Result<logging::LogHandle, CliError> {

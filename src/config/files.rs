@@ -4,6 +4,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use crate::config::Apply;
+use crate::config::inherited::{Inherited, LocatedFile};
 use crate::config::keys::{Config, HANDLER_KEYS, Handler, Key, ReloadClass, ValueKind, Webhook};
 use crate::config::load::read_prefix;
 use crate::config::tables::entries;
@@ -121,19 +122,19 @@ impl FileFingerprint {
 }
 
 /// Fingerprints the files of the webhooks and, if NATS is enabled, those in `[nats]`.
-pub(super) fn fingerprints(config: &Config) -> Vec<FileFingerprint> {
+pub(super) fn fingerprints(config: &Config, inherited: Option<&Inherited>) -> Vec<FileFingerprint> {
     let is_used =
         |key: &Key| key.path.starts_with("webhook.") || (config.nats.enabled && key.path.starts_with("nats."));
     let used = entries(config).into_iter().filter(|entry| is_used(entry.key));
     used.filter_map(|entry| {
         let path = named_file(entry.key, &entry.value)?.to_owned();
-        Some(FileFingerprint { key: entry.name, class: entry.key.class, hash: hash(&path), path })
+        Some(FileFingerprint { key: entry.name, class: entry.key.class, hash: hash(&path, inherited), path })
     })
     .collect()
 }
 
 /// Describes the files of `http` handlers that cannot be read. The application may create them later.
-pub(super) fn unreadable_handler_files(config: &Config) -> Vec<String> {
+pub(super) fn unreadable_handler_files(config: &Config, inherited: Option<&Inherited>) -> Vec<String> {
     let handlers = config.inboxes().filter(|inbox| inbox.enabled).flat_map(|inbox| &inbox.handler);
     let mut messages = Vec::new();
     for handler in handlers.filter(|handler| handler.apply == Apply::Http) {
@@ -146,7 +147,7 @@ pub(super) fn unreadable_handler_files(config: &Config) -> Vec<String> {
             ("cert_file", cert),
         ];
         for (name, path) in files.into_iter().filter_map(|(name, path)| Some((name, path?))) {
-            if let Err(reason) = hash(path) {
+            if let Err(reason) = hash(path, inherited) {
                 messages.push(format!(
                     "inbox.handler {:?}: {name}: cannot read {}: {reason}; its events wait until the daemon can read the \
                      file",
@@ -159,7 +160,17 @@ pub(super) fn unreadable_handler_files(config: &Config) -> Vec<String> {
     messages
 }
 
-fn hash(path: &Path) -> Result<u64, String> {
+/// Only a daemon compares hashes, and it inherits nothing. For a command, the result says whether the service has the file.
+fn hash(path: &Path, inherited: Option<&Inherited>) -> Result<u64, String> {
+    match inherited.and_then(|inherited| inherited.files.locate(path)) {
+        None => hash_file(path),
+        Some(LocatedFile::At(other)) => hash_file(&other).map_err(|reason| format!("{}: {reason}", other.display())),
+        Some(LocatedFile::InsideService) => Ok(0),
+        Some(LocatedFile::Unreadable(reason)) => Err(reason),
+    }
+}
+
+fn hash_file(path: &Path) -> Result<u64, String> {
     // Opening a pipe can block, and reading it would leave nothing for the client.
     if std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_fifo()) {
         return Err("it is a pipe, which can be read only once; use a regular file".into());

@@ -188,7 +188,7 @@ impl<T> Key<T> {
     }
 }
 
-pub(super) fn env_var(path: &str) -> String {
+pub(crate) fn env_var(path: &str) -> String {
     format!("{ENV_PREFIX}{}", path.replace('.', "_").to_uppercase())
 }
 

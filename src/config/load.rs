@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use crate::config::discovered::check_discovered_file;
 use crate::config::files::{self, FileFingerprint};
+use crate::config::inherited::Inherited;
 use crate::config::keys::Config;
 use crate::config::outline::{self, Author};
 use crate::config::parser::{ConfigParser, DATABASE_PATH, KeyStates, ValueSource};
@@ -61,6 +62,8 @@ pub struct LoadOptions {
     pub private_broker: Option<PrivateBroker>,
     /// All environment variables. Bytes that are not UTF-8 are replaced by U+FFFD.
     pub environment: Vec<(String, String)>,
+    /// The variables, flags and files of the service that a command works on.
+    pub inherited: Option<Arc<Inherited>>,
     /// Paths to try if neither `--config` nor `OUTBOXD_CONFIG` is set. Only the first existing file is read.
     pub search_paths: Vec<PathBuf>,
     /// TOML text from a program that embeds the daemon. If set, no file is read.
@@ -87,7 +90,7 @@ impl LoadOptions {
     /// Returns what a suggested command needs to find the same database from the same shell.
     pub fn target(&self, tenants: Tenants) -> Arc<Target> {
         let unnamed = Self { path: None, ..self.clone() };
-        let found = find_file(&unnamed).ok().flatten();
+        let found = unnamed.file();
         let is_found = |path: &&PathBuf| found.as_ref().is_some_and(|found| is_same_file(found, path));
         let config = self.path.as_ref().filter(|path| !is_found(path) || check_discovered_file(&unnamed).is_err());
         let text = |path: &PathBuf| path.to_string_lossy().into_owned();
@@ -100,7 +103,13 @@ impl LoadOptions {
         flag.or_else(|| self.variable("OUTBOXD_CONFIG").map(|value| ("OUTBOXD_CONFIG", value.into())))
     }
 
-    fn names_database(&self) -> bool {
+    /// Returns the file that [`load`] would read.
+    pub(crate) fn file(&self) -> Option<PathBuf> {
+        find_file(self).ok().flatten()
+    }
+
+    /// Returns whether a flag or a variable of the command itself names a database.
+    pub(crate) fn names_database(&self) -> bool {
         let is_set = |flag: &Option<PathBuf>, variable| flag.is_some() || self.variable(variable).is_some();
         is_set(&self.database, "OUTBOXD_DATABASE_PATH") || is_set(&self.capture_from, "OUTBOXD_CAPTURE_DATABASE")
     }
@@ -222,7 +231,7 @@ pub fn load(options: &LoadOptions) -> Result<LoadedConfig, Problems> {
         }
         problems
     })?;
-    loaded.fingerprints = files::fingerprints(&loaded.config);
+    loaded.fingerprints = files::fingerprints(&loaded.config, options.inherited.as_deref());
     for stamp in &loaded.fingerprints {
         if let Some(message) = stamp.error() {
             let location = loaded.origins.get(&stamp.key).cloned();
@@ -230,7 +239,7 @@ pub fn load(options: &LoadOptions) -> Result<LoadedConfig, Problems> {
             loaded.warnings.push(Problem { location, message });
         }
     }
-    for message in files::unreadable_handler_files(&loaded.config) {
+    for message in files::unreadable_handler_files(&loaded.config, options.inherited.as_deref()) {
         loaded.warnings.push(Problem { location: Location::WholeFile(loaded.path.clone()), message });
     }
     if loaded.is_without_file() {
@@ -269,11 +278,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, Problems> {
         Ok(bytes) => return Ok(bytes),
         Err(error) => {
             let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
-            let help = if is_denied {
-                "; use sudo, or add this user to the file's group; --config /dev/null ignores the file"
-            } else {
-                ""
-            };
+            let help = if is_denied { "; use sudo, or pass --config /dev/null to ignore the file" } else { "" };
             format!("cannot read the configuration: {error}{help}")
         }
     };
@@ -346,11 +351,24 @@ fn parse_and_validate(path: &Path, text: &str, options: &LoadOptions) -> Result<
 pub fn load_lenient(options: &LoadOptions) -> Option<Config> {
     let path = std::path::absolute(find_file(options).ok()?.unwrap_or_default()).ok()?;
     let bytes = read_file(&path).unwrap_or_default();
-    let mut reading = ConfigParser::new(&path, options);
-    reading.read_file(&text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)));
-    reading.read_overrides(options);
+    let reading = read_unchecked(&path, &bytes, options);
     let KeyStates { locations, invalid } = reading.keys;
     (locations.contains_key(&(DATABASE_PATH, 0)) && !invalid.contains(&(DATABASE_PATH, 0))).then_some(reading.config)
+}
+
+/// Returns the values that a configuration sets, valid or not, without opening any file that it names. Returns `None`
+/// if there is no file, or if it cannot be read.
+pub(crate) fn preview(options: &LoadOptions) -> Option<Config> {
+    let path = std::path::absolute(options.file()?).ok()?;
+    let bytes = read_file(&path).ok()?;
+    Some(read_unchecked(&path, &bytes, options).config)
+}
+
+fn read_unchecked(path: &Path, bytes: &[u8], options: &LoadOptions) -> ConfigParser {
+    let mut reading = ConfigParser::new(path, options);
+    reading.read_file(&text::decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes)));
+    reading.read_overrides(options);
+    reading
 }
 
 /// Returns the absolute path and the text of the file that [`load`] would read although nothing names it.
@@ -368,7 +386,7 @@ pub(super) fn discovered_file(options: &LoadOptions) -> Option<(PathBuf, String)
 /// An explicitly named file must exist. Falling back to another one would silently start a different configuration.
 fn find_file(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
     if let Some((origin, path)) = options.named_file() {
-        let resolver = PathResolver { origin: PathOrigin::Argument, home: options.variable("HOME") };
+        let resolver = PathResolver { origin: PathOrigin::Argument, home: options.variable("HOME"), directory: None };
         let path = path.to_str().and_then(|text| resolver.file(text).ok()).map_or(path, |resolved| resolved.path);
         return match std::fs::metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {

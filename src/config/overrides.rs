@@ -54,6 +54,18 @@ fn key_of_variable(name: &str) -> Option<&'static Key> {
 
 impl ConfigParser {
     pub(super) fn read_overrides(&mut self, options: &LoadOptions) {
+        if let Some(inherited) = &options.inherited {
+            let service_home = inherited.options.variable("HOME").map(str::to_owned);
+            let own_home = std::mem::replace(&mut self.home, service_home);
+            self.service = Some(inherited.clone());
+            self.read_own_overrides(&inherited.options);
+            self.service = None;
+            self.home = own_home;
+        }
+        self.read_own_overrides(options);
+    }
+
+    fn read_own_overrides(&mut self, options: &LoadOptions) {
         // The flag's webhook is added first, so that the variables apply to it and not to one from the file.
         let flag = ValueSource::Argument("--webhook");
         let mut webhook = self.config.webhooks.iter().position(|webhook| webhook.name == DEFAULT_WEBHOOK);
@@ -181,7 +193,8 @@ impl ConfigParser {
             if !name.starts_with(ENV_PREFIX) || RESERVED_ENV_VARS.contains(&name) {
                 continue;
             }
-            let source = ValueSource::Variable(name);
+            let of_service = self.service.as_ref().map(|inherited| format!("{name} of {}", inherited.service));
+            let source = ValueSource::Variable(of_service.as_deref().unwrap_or(name));
             let Some(key) = key_of_variable(name) else {
                 let known: Vec<String> = KEYS.iter().map(Key::env_var).collect();
                 let hint = did_you_mean(name, known.iter().map(String::as_str).chain(RESERVED_ENV_VARS));

@@ -6,11 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use crate::config::coerce::{describe_value, duration_texts, list_item, scalar};
+use crate::config::inherited::Inherited;
 use crate::config::keys::{self, Attribute, Config, HANDLER_KEYS, Handler, KEYS, Key, ValueKind};
 use crate::config::load::LoadOptions;
 use crate::config::paths::{self, PathOrigin, PathResolver};
@@ -35,7 +37,9 @@ pub(super) struct ConfigParser {
     pub(super) keys: KeyStates,
     pub(super) is_nats_implicitly_disabled: bool,
     /// The value of `HOME`.
-    home: Option<String>,
+    pub(super) home: Option<String>,
+    /// The service whose variables and flags are being read.
+    pub(super) service: Option<Arc<Inherited>>,
 }
 
 /// Where each key was set, and which values were rejected. A key is identified by its path and the index of its table.
@@ -247,7 +251,8 @@ impl ConfigParser {
             ValueSource::Variable(_) => PathOrigin::Environment(&self.path),
             ValueSource::Argument(_) => PathOrigin::Argument,
         };
-        let resolver = PathResolver { origin, home: self.home.as_deref() };
+        let directory = self.service.as_ref().map(|service| service.directory.as_path());
+        let resolver = PathResolver { origin, home: self.home.as_deref(), directory };
         let is_database = [DATABASE_PATH, "capture.database"].contains(&key);
         let resolved = if is_database { resolver.database(text) } else { resolver.file(text) }?;
         if !is_database {

@@ -31,6 +31,8 @@ pub(super) struct PathResolver<'a> {
     pub(super) origin: PathOrigin<'a>,
     /// The value of `HOME`.
     pub(super) home: Option<&'a str>,
+    /// Replaces the current directory, for the variables and flags of a service.
+    pub(super) directory: Option<&'a Path>,
 }
 
 impl PathResolver<'_> {
@@ -110,7 +112,8 @@ impl PathResolver<'_> {
     }
 
     fn locate(&self, path: &Path) -> ResolvedPath {
-        let here = || std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        let in_directory = self.directory.map_or_else(|| path.to_owned(), |directory| directory.join(path));
+        let here = || std::path::absolute(&in_directory).unwrap_or_else(|_| in_directory.clone());
         let (path, warning) = match self.origin {
             PathOrigin::File(file) => (resolve_against_file(file, path), None),
             PathOrigin::Environment(file) if exists(&resolve_against_file(file, path)) => {

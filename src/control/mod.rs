@@ -17,6 +17,7 @@ pub(crate) mod socket;
 pub(crate) mod starting;
 pub(crate) mod stats;
 pub(crate) mod status;
+pub(crate) mod supervision;
 pub mod tenants;
 pub(crate) mod timeline;
 pub(crate) mod webhook_test;

@@ -74,6 +74,10 @@ pub(crate) fn libraries(_: u32) -> Vec<PathBuf> {
     Vec::new()
 }
 
+pub(crate) fn service_of(_: u32) -> Option<String> {
+    None
+}
+
 pub(crate) fn descriptor_limit(_: u32) -> Option<u64> {
     None
 }

@@ -2,7 +2,6 @@
 
 mod application_file;
 mod problems;
-mod service;
 mod streams;
 
 use std::os::unix::fs::PermissionsExt;
@@ -155,7 +154,7 @@ fn events_that_need_an_operator_are_counted() {
         "outboxd inbox retry ID",
     );
     report.assert_finding("clock of applications", "warn", "event e2 is dated 1h 59m in the future", "omit created_at");
-    report.assert_finding("daemon", "warn", "no daemon is running", "systemctl start outboxd");
+    report.assert_finding("daemon", "warn", "no daemon is running", "start its service, or run `outboxd run");
 }
 
 #[test]
@@ -684,5 +683,5 @@ fn daemon_that_waits_at_its_start_is_not_reported_as_absent() {
     // A killed daemon leaves its socket behind.
     node.kill().expect("kill daemon");
     drop(other);
-    DoctorReport::run(&node).assert_finding("daemon", "warn", "no daemon is running", "systemctl start");
+    DoctorReport::run(&node).assert_finding("daemon", "warn", "no daemon is running", "start its service");
 }

@@ -77,7 +77,7 @@ fn uninstall_is_rejected_while_a_daemon_runs() {
     let output = node.cli(&["db", "uninstall", "--yes"]).expect("it ran");
     assert_eq!(output.code, Some(1));
     assert!(
-        output.stderr.contains("a daemon is running") && output.stderr.contains("systemctl stop outboxd"),
+        output.stderr.contains("a daemon is running") && output.stderr.contains("stop the daemon"),
         "{}",
         output.stderr
     );

@@ -1,10 +1,13 @@
 //! `outboxd service install` and `service uninstall` under a real systemd. Each machine has a network of its own, so a
 //! minimal configuration can use the default ports.
 
+mod commands;
+mod example;
 mod refusals;
 mod setups;
 
 use std::io::Write;
+use std::process::Output;
 
 use outboxd_lab::server_binary;
 
@@ -40,9 +43,46 @@ impl Host {
         host
     }
 
+    /// Adds the user `admin`, who has outboxd on the `PATH` and may use sudo.
+    fn boot_with_sudo() -> Self {
+        let host = Self::boot();
+        host.sh(&format!("useradd -m admin; install {CARGO_BIN} {COPY}; echo 127.0.0.1 machine >> /etc/hosts"));
+        host.sh("echo 'admin ALL=(ALL) NOPASSWD: ALL' > /etc/sudoers.d/admin");
+        host
+    }
+
     fn start_nats(&self) {
+        self.start_nats_with("");
+    }
+
+    fn start_nats_with(&self, options: &str) {
         self.machine.copy_file("usr/sbin/nats-server", &server_binary::nats_server().unwrap());
-        self.sh("systemd-run --unit nats-server /usr/sbin/nats-server -js -a 127.0.0.1 -sd /var/lib/nats");
+        self.sh(&format!(
+            "systemd-run --unit nats-server /usr/sbin/nats-server -js -a 127.0.0.1 -sd /var/lib/nats {options}"
+        ));
+    }
+
+    fn run_as_admin(&self, script: &str) -> Output {
+        let script = format!("cd; PATH=/usr/local/bin:$PATH\n{script}");
+        self.machine.try_run(&["runuser", "-u", "admin", "--", "bash", "-ec", &script])
+    }
+
+    /// Returns the exit code and the output of a script that `admin` runs.
+    fn try_admin(&self, script: &str) -> (Option<i32>, String) {
+        let result = self.run_as_admin(script);
+        (result.status.code(), combined_output(&result))
+    }
+
+    #[track_caller]
+    fn admin(&self, script: &str) -> String {
+        self.admin_exits(0, script)
+    }
+
+    #[track_caller]
+    fn admin_exits(&self, code: i32, script: &str) -> String {
+        let (found, output) = self.try_admin(script);
+        assert_eq!(found, Some(code), "{script}: {output}\n{}", self.machine.journal());
+        output
     }
 
     #[track_caller]
@@ -215,6 +255,8 @@ fn failed_start_prints_the_reason_and_an_image_starts_nothing() {
 
     let own = "etc/systemd/system/outboxd.service.d/override.conf";
     host.machine.write(own, "[Service]\nEnvironment=OUTBOXD_RELAY_BATCH=many\n");
+    assert_contains(&host.fail(78, "service install"), &["OUTBOXD_RELAY_BATCH of outboxd.service"]);
+    host.machine.write(own, "[Service]\nExecStart=\nExecStart=env OUTBOXD_RELAY_BATCH=many outboxd run\n");
     assert_contains(&host.fail(1, "service install"), &["did not start", "OUTBOXD_RELAY_BATCH"]);
     assert_contains(&host.sh("outboxd service uninstall"), &["override.conf stays"]);
     assert_eq!(host.installed_files(), format!("/etc/systemd/system/outboxd.service.d\n/{own}\n"));

@@ -82,7 +82,7 @@ pub(super) fn uninstall(context: &Context, yes: bool, force: bool) -> Result<Uni
 
 /// A running daemon would take the file for a new tenant, install the outbox again and send every row.
 fn refuse_declared_tenant(context: &Context) -> Result<(), CliError> {
-    if context.config().tenant.is_none() || !super::is_daemon_running(context) {
+    if context.config().tenant.is_none() || !context.has_daemon() {
         return Ok(());
     }
     // The command reports a file that cannot be read.

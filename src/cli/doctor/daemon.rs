@@ -3,15 +3,16 @@
 use std::time::{Duration, Instant};
 
 use super::nats;
-use super::service::Service;
 use crate::cli::CliError;
 use crate::cli::broker_use::BrokerUse;
 use crate::cli::context::Context;
 use crate::cli::render::duration;
+use crate::cli::service::Service;
 use crate::config::{DEFAULT_WEBHOOK, LoadedConfig};
 use crate::control::problems;
 use crate::control::starting::STARTING;
 use crate::control::status::{Status, WebhookStatus};
+use crate::control::supervision::Supervision;
 use crate::telemetry::shared_status::RelayRole;
 use outboxd_admin::maintenance::check::Finding;
 use outboxd_capture::external::admin::report::ExternalCaptures;
@@ -57,12 +58,13 @@ pub(super) fn check(
 ) -> Vec<Finding> {
     const NAME: &str = "daemon";
     let config = context.config();
-    let unit = unit_name(service);
+    let unit = service.map(Service::name);
     let mut findings = match daemon {
-        Ok(Some(status)) => check_running(status, service, loaded),
+        Ok(Some(status)) => check_running(status, loaded),
         Err(error) => vec![Finding::fail(NAME, error.message.clone(), error.fix.clone().unwrap_or_default())],
         Ok(None) if context.is_daemon_starting() => {
-            let fix = format!("read the daemon's log, for a service with `journalctl --unit {unit}`");
+            let fix =
+                unit.map_or_else(|| "read the daemon's log".into(), |unit| format!("read `journalctl --unit {unit}`"));
             vec![Finding::warn(NAME, STARTING, fix)]
         }
         Ok(None) => {
@@ -75,11 +77,7 @@ pub(super) fn check(
                 Some(captures) if captures.is_read_only && !config.capture.read_only => {
                     format!("run `{}`, or set capture.read_only and start the service", run.args(["--read-only"]))
                 }
-                // `doctor` runs outside the service's sandbox, so its checks can pass although the service cannot start.
-                _ => format!(
-                    "run `systemctl start {unit}` or `{run}`; if the service does not start, `journalctl --unit {unit}` \
-                     shows why"
-                ),
+                _ => advise_start(unit.as_deref(), &run),
             };
             vec![Finding::warn(NAME, "no daemon is running on this database, so nothing is published", fix)]
         }
@@ -107,19 +105,20 @@ fn advise_flags(context: &Context, captures: &ExternalCaptures, run: Suggestion)
     )
 }
 
-/// Returns the unit that advice names, which is the default one if no unit is known to serve the database.
-fn unit_name(service: Option<&Service>) -> String {
-    service.map_or_else(|| "outboxd".to_owned(), Service::name)
+fn advise_start(unit: Option<&str>, run: &Suggestion) -> String {
+    let Some(unit) = unit else { return format!("start its service, or run `{run}`") };
+    // `doctor` runs outside the service's sandbox, so its checks can pass although the service cannot start.
+    format!("run `systemctl start {unit}`; if the service does not start, `journalctl --unit {unit}` shows why")
 }
 
-pub(super) fn check_running(status: &Status, service: Option<&Service>, loaded: Option<&LoadedConfig>) -> Vec<Finding> {
+pub(super) fn check_running(status: &Status, loaded: Option<&LoadedConfig>) -> Vec<Finding> {
     const NAME: &str = "daemon";
     let pid = status.pid.unwrap_or(0);
     let uptime = duration(status.uptime_seconds);
     let mut findings = vec![Finding::ok(NAME, format!("pid {pid}, up {uptime}, {}", status.doing))];
     if status.version != env!("CARGO_PKG_VERSION") {
         let detail = format!("version {} is running, but {} is installed", status.version, env!("CARGO_PKG_VERSION"));
-        findings.push(Finding::warn(NAME, detail, format!("systemctl restart {}", unit_name(service))));
+        findings.push(Finding::warn(NAME, detail, Supervision::of(status.pid).instruction("restart")));
     }
     if status.relay.role == RelayRole::Standby {
         findings.push(Finding::ok("relay", "standby: another daemon publishes from this database"));

@@ -19,7 +19,6 @@ mod database;
 mod nats;
 mod permissions;
 pub(crate) mod processes;
-mod service;
 mod tenants;
 mod waiting;
 mod webhooks;
@@ -28,6 +27,7 @@ use std::cmp::Reverse;
 
 use crate::cli::context::{self, Context};
 use crate::cli::findings::Format;
+use crate::cli::service::Service;
 use crate::cli::tenants::TenantSet;
 use crate::cli::tenants::selection::Presence;
 use crate::cli::tenants::status::read_table;
@@ -43,10 +43,9 @@ use outboxd_core::maintenance::direct;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::guest::Locking;
 use outboxd_store::suggest;
-use service::Service;
 
 /// Runs `doctor`. Exits with 0 if all checks pass, 3 if there are warnings, and 1 if a check fails.
-pub(crate) fn doctor(options: &LoadOptions, format: Format) -> Result<Exit, CliError> {
+pub(super) fn doctor(options: &LoadOptions, service: Option<&Service>, format: Format) -> Result<Exit, CliError> {
     let (mut found, loaded) = configuration(options);
     // An invalid configuration may still name the database.
     if let Ok(configured) = Context::load_quietly(options) {
@@ -54,10 +53,10 @@ pub(crate) fn doctor(options: &LoadOptions, format: Format) -> Result<Exit, CliE
         if let Err(maintenance) = status::check_maintenance(&context) {
             found.extend(during_maintenance(&context, &maintenance));
         } else if context.config().tenant_pattern().is_none() {
-            found.extend(run_checks(&context, &configured, loaded));
+            found.extend(run_checks(&context, &configured, loaded, service));
         } else {
             match TenantSet::list(&context) {
-                Ok(all) => return tenants::doctor(&all, found, loaded.as_ref(), format),
+                Ok(all) => return tenants::doctor(&all, found, loaded.as_ref(), service, format),
                 Err(error) => found.push(Finding::fail("tenants", error.message, error.fix.unwrap_or_default())),
             }
         }
@@ -81,7 +80,7 @@ fn exit(worst: Option<Level>) -> Exit {
 fn during_maintenance(context: &Context, maintenance: &StoreError) -> Vec<Finding> {
     let mut found = vec![database::unreadable(context, maintenance)];
     if let Ok(Some(status)) = context.ask::<Status>(&context.status_request()) {
-        found.extend(daemon::check_running(&status, None, None));
+        found.extend(daemon::check_running(&status, None));
         problems::merge(&mut found, Diagnosis::of_status(&status));
     }
     found
@@ -102,12 +101,16 @@ fn with_peers(status: Status, context: &Context, configured: &Context) -> Status
 }
 
 /// Checks one file. `configured` is its context before `--tenant` was applied.
-fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConfig>) -> Vec<Finding> {
+fn run_checks(
+    context: &Context,
+    configured: &Context,
+    loaded: Option<LoadedConfig>,
+    service: Option<&Service>,
+) -> Vec<Finding> {
     let mut found = Vec::new();
     let daemon = daemon::query_status(context);
     let pid = daemon::status(&daemon).and_then(|status| status.pid);
-    let service = loaded.as_ref().and_then(Service::find);
-    let writer = permissions::daemon_credentials(&daemon, service.as_ref());
+    let writer = permissions::daemon_credentials(&daemon, service);
     let neighbours = processes::inspect(context.database(), pid);
     // Check ownership before opening the database. When running as root, SQLite changes the owner of `-wal` and `-shm`
     // to that of the database.
@@ -146,7 +149,7 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     found.extend(application::check(context.config()));
     // `dev` overrides parts of the file, so its running configuration cannot be compared with it.
     let comparable = if context.has_private_broker() { None } else { loaded.as_ref() };
-    found.extend(daemon::check(context, &daemon, service.as_ref(), comparable, status.capture.external.as_deref()));
+    found.extend(daemon::check(context, &daemon, service, comparable, status.capture.external.as_deref()));
     found.extend(counted.into_iter().flat_map(daemon::describe_events));
     found.extend(diagnostics.iter().flat_map(|diagnostics| waiting::check(context, diagnostics)));
     problems::merge(&mut found, problems);

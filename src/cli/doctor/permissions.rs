@@ -5,20 +5,20 @@
 //! SQLite fails with "attempt to write a readonly database". The checks use only stat(2) and mode bits.
 
 mod remedy;
+mod secrets;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::daemon::{self, StatusResult};
-use super::service::Service;
-use crate::config::{EndpointFiles, LoadedConfig};
+use crate::cli::service::Service;
 use crate::platform::{self, Credentials};
 use outboxd_admin::maintenance::check::Finding;
 use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
 use outboxd_store::sqlite::connection::sidecar;
-use outboxd_store::suggest;
 use outboxd_store::suggestion::shell;
 use remedy::{Situation, quoted};
+pub(super) use secrets::check_secrets;
 
 const NAME: &str = "owner and mode";
 
@@ -43,7 +43,7 @@ pub(super) fn daemon_credentials(daemon: &StatusResult, service: Option<&Service
         Ok(_) => platform::process_credentials(std::process::id()),
         Err(_) => Some(Credentials { uid: 0, groups: Vec::new() }),
     };
-    let service_credentials = || service?.credentials(&SystemAccounts);
+    let service_credentials = || service?.credentials();
     let credentials = pid.and_then(platform::process_credentials).or_else(service_credentials).or_else(own_credentials);
     credentials.unwrap_or_else(|| Credentials { uid: rustix::process::geteuid().as_raw(), groups: Vec::new() })
 }
@@ -147,68 +147,9 @@ fn evaluate(
     Finding::ok(NAME, shown(&[file]))
 }
 
-/// Checks that the daemon can read its configuration and secrets, and that secrets are not world-readable.
-///
-/// `doctor` reads these files as the invoking user, so its other checks can pass even though the daemon has no access.
-pub(super) fn check_secrets(loaded: &LoadedConfig, reader: &Credentials) -> Finding {
-    const NAME: &str = "secrets";
-    let nats = &loaded.config.nats;
-    let http = &loaded.config.http;
-    let secret = [&nats.password_file, &nats.token_file, &nats.nkey_seed_file, &nats.credentials_file];
-    let secret = secret.into_iter().chain([&nats.tls.key_file, &http.token_file]).filter_map(|path| path.as_deref());
-    let secret = secret.chain(loaded.config.endpoint_files().flat_map(EndpointFiles::secrets));
-    let is_exempt = |path: &&Path| platform::SPECIAL_SECRET_DIRS.iter().any(|dir| path.starts_with(dir));
-    let secret: Vec<&Path> = secret.filter(|path| !is_exempt(path)).collect();
-    let public = [&nats.tls.ca_file, &nats.tls.cert_file, &http.tokens].into_iter().filter_map(|path| path.as_deref());
-    let public = public.chain(loaded.config.endpoint_files().flat_map(EndpointFiles::certificates));
-    let accounts = &SystemAccounts;
-    let who = accounts.user_name(reader.uid);
-    for path in secret.iter().copied().chain(public).chain([loaded.path.as_path()]) {
-        let Some(denied) = first_inaccessible(path, reader) else { continue };
-        let path = path.display();
-        let blocker = denied.path.display();
-        let detail = format!("the daemon's user {who} cannot read {path}: {blocker} is {}", denied.describe(accounts));
-        let group = accounts.group_name(accounts.primary_group(reader.uid).unwrap_or(reader.uid));
-        let is_ours = denied.path == Path::new("/etc/outboxd");
-        let fix = if is_ours && denied.gid != 0 && denied.mode & 0o010 > 0 {
-            format!("usermod -aG {} {who}, then restart the daemon", accounts.group_name(denied.gid))
-        } else if is_ours {
-            format!("chgrp {group} /etc/outboxd && chmod 0750 /etc/outboxd, then restart the daemon")
-        } else if denied.required == SEARCH {
-            format!("move the file to a directory that {who} can access, such as /etc/outboxd")
-        } else {
-            format!("chgrp {group} {0} && chmod 0640 {0}, then {1}", shell_quote(&denied.path), suggest!(Reload))
-        };
-        return Finding::fail(NAME, detail, fix);
-    }
-    let world_readable: Vec<String> = secret
-        .iter()
-        .filter(|path| stat(path).is_some_and(|e| e.mode & READ > 0))
-        .map(|path| shell_quote(path))
-        .collect();
-    if world_readable.is_empty() {
-        return Finding::ok(NAME, if secret.is_empty() { "none in files" } else { "" });
-    }
-    let list = world_readable.join(" ");
-    Finding::warn(NAME, format!("every user on this machine can read {list}"), format!("chmod o= {list}"))
-}
-
 /// The permission bits for reading a file and for searching a directory.
 const READ: u32 = 0o4;
 const SEARCH: u32 = 0o1;
-
-/// Returns the first directory on the path, or the file itself, that prevents `reader` from reading the file. Missing
-/// files are reported by other checks.
-fn first_inaccessible(path: &Path, reader: &Credentials) -> Option<FileStat> {
-    let path = std::fs::canonicalize(path).ok()?;
-    let mut components: Vec<(&Path, u32)> = path.ancestors().skip(1).map(|dir| (dir, SEARCH)).collect();
-    components.reverse();
-    components.push((&path, READ));
-    components
-        .into_iter()
-        .filter_map(|(path, required)| Some(FileStat { required, ..stat(path)? }))
-        .find(|stat| !stat.permits(reader))
-}
 
 /// Quotes a path for the shell.
 fn shell_quote(path: &Path) -> String {
@@ -338,14 +279,6 @@ mod tests {
         assert_eq!(check_modes(0o755, 0o644, &[], &owner).level, Ok);
         let half = check_modes(0o2755, 0o660, &[], &owner);
         assert_eq!((half.level, half.fix.as_str()), (Warn, "chmod g+rwxs /srv/data"));
-    }
-
-    #[test]
-    fn service_without_group_uses_the_primary_group() {
-        let groups = |shown: &str| Service(shown.into()).credentials(&FakeAccounts).map(|who| who.groups);
-        assert_eq!(groups("User=outboxd\nGroup=\nSupplementaryGroups=shop"), Some(vec![990, 1001]));
-        assert_eq!(groups("User=clerk\nGroup=\nSupplementaryGroups="), Some(vec![CLERK, SHOP]));
-        assert_eq!(groups("User=outboxd\nGroup=shop\nSupplementaryGroups="), Some(vec![1001]));
     }
 
     #[test]

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rustix::process::{Resource, getrlimit};
 
-use super::service::Service;
 use super::{captures, daemon, database, nats, permissions, processes, webhooks};
 use crate::cli::context::Context;
 use crate::cli::findings::Format;
+use crate::cli::service::Service;
 use crate::cli::tenants::findings::TenantFindings;
 use crate::cli::tenants::identity::Sources;
 use crate::cli::tenants::{FileUse, TenantSet};
@@ -43,6 +43,7 @@ pub(super) fn doctor(
     tenants: &TenantSet,
     mut shared: Vec<Finding>,
     loaded: Option<&LoadedConfig>,
+    service: Option<&Service>,
     format: Format,
 ) -> Result<Exit, CliError> {
     let context = tenants.context();
@@ -50,8 +51,7 @@ pub(super) fn doctor(
     let daemon = daemon::query_status(context);
     let running = daemon::status(&daemon);
     let pid = running.and_then(|status| status.pid);
-    let service = loaded.and_then(Service::find);
-    let writer = permissions::daemon_credentials(&daemon, service.as_ref());
+    let writer = permissions::daemon_credentials(&daemon, service);
 
     let mut found = TenantFindings::worst_first();
     let mut sources = Sources::default();
@@ -114,7 +114,7 @@ pub(super) fn doctor(
         nats::check(sample, diagnostics, running).into_iter().filter(|f| f.check != "source" || f.level != Level::Ok),
     );
     shared.extend(webhooks::check(context.config(), Some(&status), &problems));
-    shared.extend(daemon::check(sample, &daemon, service.as_ref(), loaded, None));
+    shared.extend(daemon::check(sample, &daemon, service, loaded, None));
     // A total adds nothing to the findings of the files, unless it has to replace a check that passed.
     problems.retain(|total| {
         let has_passed = |own: &Finding| own.check == total.finding.check && own.level == Level::Ok;

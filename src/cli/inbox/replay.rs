@@ -37,6 +37,9 @@ pub(super) fn run(context: &Context, options: &ReplayOptions) -> Result<Exit, Cl
         return Err(HistoryError::Refused(Refusal::InvalidHandler { problem: handler.to_string() }).into());
     }
     let dry_run = options.change.dry_run;
+    if dry_run && options.again {
+        require_lasting_credentials(context)?;
+    }
     let plan = preview(context, &conn, config, inbox, selection.clone(), dry_run)?;
     // A program that embeds the daemon may have functions for the events that have no handler here.
     let may_run = plan.forecast.events + plan.forecast.skipped.no_handler > 0;
@@ -46,6 +49,20 @@ pub(super) fn run(context: &Context, options: &ReplayOptions) -> Result<Exit, Cl
     };
     let command = (dry_run && may_run).then(|| next_command(&selection, options.inbox.as_deref()));
     options.change.json.print(&ReplayReport::new(config, &selection, plan, dry_run, command, replay))
+}
+
+/// After this dry run, the operator stops the service and empties a table. The replay must not fail then.
+fn require_lasting_credentials(context: &Context) -> Result<(), CliError> {
+    let Some((key, path)) = context.transient_nats_credential() else { return Ok(()) };
+    let variable = config::keys::env_var(key);
+    let message = format!(
+        "the replay would fail once the service is stopped, because {key} is the credential {}, whose source is \
+         encrypted or closed to this user",
+        path.display()
+    );
+    Err(CliError::config(message).fix(format!(
+        "run the commands as root; for an encrypted credential, also set {variable} to the path of a decrypted copy"
+    )))
 }
 
 /// Returns the command that replays what a dry run has shown. An age in `--from` has become the time that it stood for.

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use super::identity::Identity;
 use super::refusal::Refusal;
 use crate::cli::CliError;
 use crate::config::Config;
 use crate::daemon::KnownOutboxes;
-use crate::platform;
 use outboxd_capture::external::reader::outbox_left_behind;
 use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
 
@@ -49,14 +49,6 @@ fn other_users(application: &Path) -> BTreeSet<u32> {
 
 /// Looks in a thread that becomes the user, so that root opens no file that the user has named.
 fn find_as(uid: u32, find: impl FnOnce() -> Option<PathBuf> + Send) -> Result<Option<PathBuf>, CliError> {
-    let Some(gid) = SystemAccounts.primary_group(uid) else { return Ok(None) };
-    let as_user = || {
-        platform::switch_user(uid, gid, &SystemAccounts.group_list(uid, gid)).map_err(|error| {
-            let user = SystemAccounts.user_name(uid);
-            CliError::failure(format!("cannot switch to the user {user} for the checks: {error}"))
-        })?;
-        Ok(find())
-    };
-    let result = std::thread::scope(|scope| scope.spawn(as_user).join());
-    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    let Some(user) = Identity::of(&SystemAccounts, uid, "", &[]) else { return Ok(None) };
+    user.run(find).map_err(|error| CliError::failure(error.to_string()))
 }

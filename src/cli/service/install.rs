@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::account::ServiceAccount;
-use super::configuration::{ServiceConfig, options_of};
+use super::configuration::ServiceConfig;
 use super::files::{Content, FileChange};
+use super::lookup::Service;
 use super::preflight::{self, Preflight};
-use super::refusal::{self, Refusal};
+use super::refusal::Refusal;
 use super::report::{Installation, Serving, StartResult};
 use super::sandbox::Sandbox;
 use super::shared_files::{self, EXECUTABLE, PACKAGED_EXECUTABLE};
@@ -26,32 +27,39 @@ use outboxd_store::suggestion::Target;
 const CONNECT_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) fn install(load: &LoadOptions, unit: Unit, starts: bool, dry_run: bool) -> Result<Installation, CliError> {
+pub(super) fn install(
+    load: &LoadOptions,
+    service: &Service,
+    starts: bool,
+    dry_run: bool,
+) -> Result<Installation, CliError> {
     if starts && !dry_run && !systemd::is_running() {
         return Err(Refusal::NoSystemd.into());
     }
     systemd::ensure_installed()?;
-    let config = ServiceConfig::choose(load, &unit)?;
+    let unit = service.unit.clone();
+    let config = ServiceConfig::choose(load, service)?;
     // Until the draft is written, a suggested command can find the database only by its path.
     let database = Some(config.database().display().to_string());
-    let target =
-        if config.draft().is_some() { Target { database, ..Target::default() } } else { refusal::target(&unit) };
+    let target = if config.draft().is_some() { Target { database, ..Target::default() } } else { service.target() };
     Arc::new(target).install_for_thread();
 
     let account = ServiceAccount::derive(&config.loaded.config, &unit)?;
-    let drop_in = Sandbox::derive(&config.loaded.config, &unit, &account)?.drop_in(&account)?;
+    let drop_in = Sandbox::derive(&config.loaded.config, &service.config, &unit, &account)?.drop_in(&account)?;
     let started = systemd::started_units()?;
+    let in_use = &started | &Unit::enabled();
     // The package's unit may have been enabled for a database that was never created.
-    let is_in_use = config.draft().is_none() && (started.contains(&unit) || Unit::enabled().contains(&unit));
+    let is_in_use = config.draft().is_none() && in_use.contains(&unit);
     account.ensure_unchanged(&unit, is_in_use)?;
     let context = Context::load_any(&config.options)?;
     preflight::ensure_no_other_daemon(&context, &unit, systemd::main_pid(&unit))?;
-    let check = Preflight { unit: &unit, config: &config, account: &account }.run()?;
+    let check = Preflight { service, config: &config, account: &account }.run()?;
     earlier_outbox::ensure_none(&config.loaded.config)?;
+    config.ensure_own_addresses(service, &in_use)?;
 
     let plan = InstallPlan {
         shared: shared_files::provide()?,
-        config: config.draft().map(|text| FileChange::Write(unit.config(), Content::Config(text.to_owned()))),
+        config: config.draft().map(|text| FileChange::Write(service.config.clone(), Content::Config(text.to_owned()))),
         drop_in: FileChange::generate(&unit.drop_in(), &drop_in)?,
     };
     let creates_outbox = config.loaded.config.capture.database.is_some() && !config.database().exists();
@@ -60,9 +68,10 @@ pub(super) fn install(load: &LoadOptions, unit: Unit, starts: bool, dry_run: boo
         plan.apply(&unit)?;
         start = starts.then(|| start_units(&unit, started, &context));
     }
-    Arc::new(refusal::target(&unit)).install_for_thread();
+    Arc::new(service.target()).install_for_thread();
     Ok(Installation {
         database: config.database().to_owned(),
+        config: service.config.clone(),
         user: account.user,
         ignored_variables: ignored_variables(load),
         changes: plan.into_changes(),
@@ -116,7 +125,7 @@ fn start_units(unit: &Unit, started: BTreeSet<Unit>, context: &Context) -> Start
     let outdated = started.into_iter().filter(|other| other != unit && systemd::runs_former(other, EXECUTABLE));
     for other in outdated {
         // A restart would end a daemon that is still running with an earlier version of its file.
-        if let Err(problems) = config::load(&options_of(&other)) {
+        if let Err(problems) = config::load(&Service::of(other.clone()).options()) {
             result.spared.push((other, problems));
             continue;
         }

@@ -1,12 +1,13 @@
-//! `outboxd service install` and `service uninstall`, which set up the systemd service.
+//! Everything that knows systemd's units: `outboxd service install`, `service uninstall`, and the [`lookup`] with which
+//! every other command finds its service.
 //!
 //! An installation decides everything before it changes anything:
 //!
 //! | step | module |
 //! |---|---|
-//! | Choose the unit, and find or draft its configuration | [`unit`](mod@unit), [`configuration`] |
+//! | Choose the unit, and find or draft its configuration | [`lookup`], [`configuration`] |
 //! | Derive the user and the sandbox's exceptions | [`account`], [`sandbox`] |
-//! | Check the configuration and the database as that user | [`preflight`] |
+//! | Check the configuration and the database as that user | [`preflight`], [`minimal`] |
 //! | List the files to write and to remove | [`files`], [`shared_files`] |
 //! | Change the files, and start the service | [`install`], [`systemd`] |
 //!
@@ -16,12 +17,18 @@ mod account;
 mod configuration;
 mod earlier_outbox;
 mod files;
+mod identity;
 mod install;
+mod lookup;
+mod minimal;
 mod preflight;
 mod refusal;
 mod report;
 mod sandbox;
+mod secrets;
+mod settings;
 mod shared_files;
+mod syntax;
 mod systemd;
 mod uninstall;
 mod unit;
@@ -31,6 +38,7 @@ use clap::Subcommand;
 use crate::cli::args::ChangeFlags;
 use crate::cli::{CliError, Exit};
 use crate::config::LoadOptions;
+pub(super) use lookup::{Service, find};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ServiceCommand {
@@ -51,15 +59,15 @@ pub(super) enum ServiceCommand {
 
 pub(super) fn dispatch(load: &LoadOptions, command: ServiceCommand) -> Result<Exit, CliError> {
     let (ServiceCommand::Install { change, .. } | ServiceCommand::Uninstall { change }) = command;
-    let unit = unit::Unit::selected_by(load)?;
+    let service = Service::selected_by(load)?;
     if !change.dry_run && !is_root() {
         return Err(refusal::Refusal::NotRoot.into());
     }
     match command {
         ServiceCommand::Install { no_start, .. } => {
-            change.json.print(&install::install(load, unit, !no_start, change.dry_run)?)
+            change.json.print(&install::install(load, &service, !no_start, change.dry_run)?)
         }
-        ServiceCommand::Uninstall { .. } => change.json.print(&uninstall::uninstall(load, unit, change.dry_run)?),
+        ServiceCommand::Uninstall { .. } => change.json.print(&uninstall::uninstall(load, &service, change.dry_run)?),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The output of `service install` and `service uninstall`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Serialize, Serializer};
 
@@ -20,6 +20,7 @@ use outboxd_store::suggest;
 pub(super) struct Installation {
     pub(super) unit: Unit,
     pub(super) user: String,
+    pub(super) config: PathBuf,
     pub(super) database: PathBuf,
     pub(super) changes: Vec<FileChange>,
     pub(super) check: ConfigCheck,
@@ -69,8 +70,8 @@ impl Serving {
         }
     }
 
-    fn note(&self, unit: &Unit, out: &mut Output) {
-        let edit = format!("in {}, and run `sudo systemctl reload {}`", unit.config().display(), unit.short_name());
+    fn note(&self, unit: &Unit, config: &Path, out: &mut Output) {
+        let edit = format!("in {}, and run `sudo systemctl reload {}`", config.display(), unit.short_name());
         if let Some(problem) = &self.http_problem {
             out.note(format!("note: the service has no dashboard and no metrics: {problem}"));
             out.note(format!("  give it an http.listen of its own {edit}"));
@@ -152,7 +153,7 @@ impl Serialize for Installation {
         let json = Json {
             unit: self.unit.to_string(),
             user: &self.user,
-            config: self.unit.config().display().to_string(),
+            config: self.config.display().to_string(),
             database: self.database.display().to_string(),
             files: files_json(&self.changes),
             started: self.start.as_ref().is_some_and(|start| start.serving.is_some()),
@@ -183,8 +184,7 @@ impl Report for Installation {
 
     fn json_notes(&self, out: &mut Output) {
         let unit = &self.unit;
-        let config = unit.config();
-        let config = config.display();
+        let config = self.config.display();
         self.check.note_warnings(out);
         if !self.ignored_variables.is_empty() {
             let names = self.ignored_variables.join(", ");
@@ -204,7 +204,7 @@ impl Report for Installation {
         }
         let Some(start) = &self.start else { return };
         if let Some(serving) = &start.serving {
-            serving.note(unit, out);
+            serving.note(unit, &self.config, out);
         }
         for (unit, problems) in &start.spared {
             out.note(format!(

@@ -4,15 +4,13 @@ use std::path::{Component, Path, PathBuf};
 
 use super::account::ServiceAccount;
 use super::refusal::Refusal;
-use super::unit::Unit;
+use super::unit::{RUNTIME_DIRECTORY, Unit};
 use crate::config::Config;
 use crate::daemon::{self, ResolvedPath};
 use crate::http;
 use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
 use outboxd_store::sqlite::connection::parent_dir;
 
-/// The directory for sockets, which every service may write.
-pub(super) const RUNTIME_DIRECTORY: &str = "/run/outboxd";
 /// What `PrivateTmp=` replaces.
 const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
 /// What `ProtectHome=yes` hides.
@@ -34,7 +32,12 @@ pub(super) struct Sandbox {
 }
 
 impl Sandbox {
-    pub(super) fn derive(config: &Config, unit: &Unit, account: &ServiceAccount) -> Result<Self, Refusal> {
+    pub(super) fn derive(
+        config: &Config,
+        config_file: &Path,
+        unit: &Unit,
+        account: &ServiceAccount,
+    ) -> Result<Self, Refusal> {
         let mut sandbox = Self::default();
         if let Some(pattern) = config.tenant_pattern() {
             sandbox.reveal(pattern.root(), account)?;
@@ -51,7 +54,7 @@ impl Sandbox {
             sandbox.reveal(&socket, account)?;
             sandbox.allow_writes(parent_dir(&socket), true)?;
         }
-        for file in readable_files(config, unit) {
+        for file in named_files(config).into_iter().chain([config_file.to_owned()]) {
             match sandbox.reveal_to_read(&file) {
                 // The checks as the service's user have the better advice.
                 Ok(()) | Err(Refusal::Unreadable { .. }) => {}
@@ -99,10 +102,10 @@ impl Sandbox {
         let resolved = resolve(path)?;
         let visited = resolved.links.iter().map(|link| &link.path).chain([&resolved.path]);
         for place in visited {
-            if TEMPORARY.iter().any(|directory| place.starts_with(directory)) {
+            if is_below(place, &TEMPORARY) {
                 return Err(Refusal::Temporary(place.clone()));
             }
-            self.needs_home |= HOMES.iter().any(|directory| place.starts_with(directory));
+            self.needs_home |= is_below(place, &HOMES);
         }
         Ok(())
     }
@@ -134,6 +137,14 @@ impl WritableDirectory {
     }
 }
 
+/// systemd follows symbolic links before it hides a directory, so a link such as `/home` hides its target too.
+fn is_below(path: &Path, directories: &[&str]) -> bool {
+    let contains = |directory: &Path| {
+        path.starts_with(directory) || directory.canonicalize().is_ok_and(|target| path.starts_with(target))
+    };
+    directories.iter().map(Path::new).any(contains)
+}
+
 fn resolve(path: &Path) -> Result<ResolvedPath, Refusal> {
     ResolvedPath::of(path).map_err(Refusal::unreadable(path))
 }
@@ -144,14 +155,13 @@ pub(super) fn sockets(config: &Config) -> Vec<PathBuf> {
     config.admin.socket.clone().into_iter().chain(http).collect()
 }
 
-/// Returns the configuration file, and the credentials and certificates that it names.
-pub(super) fn readable_files(config: &Config, unit: &Unit) -> Vec<PathBuf> {
+/// Returns the credentials and certificates that the configuration names.
+pub(super) fn named_files(config: &Config) -> Vec<PathBuf> {
     let named = daemon::configured_files(config).into_iter().map(|(_, path)| path);
     let is_database = |path: &PathBuf| *path == config.database.path || Some(path) == config.capture.database.as_ref();
     let files = named.filter(|path| !is_database(path) && Some(path) != config.admin.socket.as_ref());
     // systemd provides these only inside the service.
-    let files = files.filter(|path| !path.starts_with("/run/credentials"));
-    [unit.config()].into_iter().chain(files).collect()
+    files.filter(|path| !path.starts_with("/run/credentials")).collect()
 }
 
 #[cfg(test)]
@@ -165,8 +175,8 @@ mod tests {
     /// Returns the settings that follow the account's. None of the paths exists.
     fn settings(text: &str) -> Result<Vec<String>, Refusal> {
         let unit = Unit::Instance("of-a-test".into());
-        let loaded = crate::config::parse(&unit.config(), text, &[]).unwrap();
-        let drop_in = Sandbox::derive(&loaded.config, &unit, &shop())?.drop_in(&shop())?;
+        let loaded = crate::config::parse(&unit.default_config(), text, &[]).unwrap();
+        let drop_in = Sandbox::derive(&loaded.config, &loaded.path, &unit, &shop())?.drop_in(&shop())?;
         Ok(drop_in.lines().skip(4).map(str::to_owned).collect())
     }
 

@@ -69,6 +69,11 @@ fn pid(unit: &Unit, name: &str) -> Option<u32> {
     property(unit, name)?.parse().ok().filter(|pid| *pid != 0)
 }
 
+/// Returns whether the unit's daemon has reported that it is ready, and has not been told to stop.
+pub(super) fn is_active(unit: &Unit) -> bool {
+    property(unit, "ActiveState").is_some_and(|state| state == "active" || state == "reloading")
+}
+
 /// Returns the process ID of the unit's daemon, if it has one.
 pub(super) fn main_pid(unit: &Unit) -> Option<u32> {
     pid(unit, "MainPID")

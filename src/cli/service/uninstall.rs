@@ -4,15 +4,17 @@ use std::sync::Arc;
 
 use super::configuration::ServiceConfig;
 use super::files::FileChange;
+use super::lookup::Service;
 use super::report::Removal;
 use super::unit::{UNIT_DIRECTORY, Unit};
-use super::{refusal, shared_files, systemd};
+use super::{shared_files, systemd};
 use crate::cli::CliError;
 use crate::config::LoadOptions;
 
-pub(super) fn uninstall(load: &LoadOptions, unit: Unit, dry_run: bool) -> Result<Removal, CliError> {
-    ServiceConfig::check_flag(load, &unit)?;
-    Arc::new(refusal::target(&unit)).install_for_thread();
+pub(super) fn uninstall(load: &LoadOptions, service: &Service, dry_run: bool) -> Result<Removal, CliError> {
+    let unit = service.unit.clone();
+    ServiceConfig::check_flag(load, service)?;
+    Arc::new(service.target()).install_for_thread();
     let started = systemd::started_units()?;
     let mut others = Unit::installed();
     others.extend(Unit::enabled());
@@ -26,7 +28,7 @@ pub(super) fn uninstall(load: &LoadOptions, unit: Unit, dry_run: bool) -> Result
         others.clear();
     }
     // A name that is mistyped must not remove them.
-    if others.is_empty() && (was_installed || unit.config().exists()) {
+    if others.is_empty() && (was_installed || service.config.exists()) {
         changes.extend(shared);
     }
     let own_directory = format!("{UNIT_DIRECTORY}/{unit}.d");
@@ -45,7 +47,7 @@ fn stop(unit: &Unit, is_started: bool) -> Result<(), CliError> {
     if is_started {
         systemd::control("stop", unit)?;
     }
-    if unit.has_unit_file() {
+    if unit.unit_file().is_some() {
         systemd::control("disable", unit)?;
     }
     if systemd::is_running() {

@@ -5,15 +5,19 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::refusal::Refusal;
-use crate::config::LoadOptions;
+use outboxd_store::sqlite::connection::parent_dir;
 
 /// The directory of the configuration files.
 pub(super) const CONFIG_DIRECTORY: &str = "/etc/outboxd";
 /// The administrator's directory of units.
 pub(super) const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 /// The directories from which systemd loads units, by rising precedence.
-const UNIT_PATH: [&str; 3] = ["/usr/lib/systemd/system", "/run/systemd/system", UNIT_DIRECTORY];
+const UNIT_PATH: [&str; 5] =
+    ["/lib/systemd/system", "/usr/lib/systemd/system", "/usr/local/lib/systemd/system", RUNTIME_UNITS, UNIT_DIRECTORY];
+/// The administrator's units that last until the next boot.
+const RUNTIME_UNITS: &str = "/run/systemd/system";
+/// The directory for sockets, which every service may write.
+pub(super) const RUNTIME_DIRECTORY: &str = "/run/outboxd";
 
 /// A service of outboxd.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,14 +29,8 @@ pub(super) enum Unit {
 }
 
 impl Unit {
-    /// Returns the unit that reads the file named by `--config` or `OUTBOXD_CONFIG`.
-    pub(super) fn selected_by(load: &LoadOptions) -> Result<Self, Refusal> {
-        let Some((_, path)) = load.named_file() else { return Ok(Self::Main) };
-        let path = std::path::absolute(&path).unwrap_or(path);
-        Self::reading(&path).ok_or(Refusal::ConfigElsewhere(path))
-    }
-
-    fn reading(config: &Path) -> Option<Self> {
+    /// Returns the unit whose [default configuration](Self::default_config) is this file.
+    pub(super) fn with_default_config(config: &Path) -> Option<Self> {
         let file = config.strip_prefix(CONFIG_DIRECTORY).ok()?;
         match file.to_str()?.strip_suffix(".toml")? {
             "config" => Some(Self::Main),
@@ -64,6 +62,13 @@ impl Unit {
         units.filter(|unit| unit.drop_in().exists()).collect()
     }
 
+    /// Returns the units that are enabled, or for which an administrator has written a unit file or a drop-in.
+    pub(super) fn set_up() -> BTreeSet<Self> {
+        let entries = [UNIT_DIRECTORY, RUNTIME_UNITS].into_iter().flat_map(|directory| list(Path::new(directory)));
+        let named = entries.filter_map(|path| Self::named(path.file_name()?.to_str()?.trim_end_matches(".d")));
+        named.chain(Self::enabled()).collect()
+    }
+
     /// Returns the name without `.service`.
     pub(super) fn short_name(&self) -> String {
         match self {
@@ -72,7 +77,8 @@ impl Unit {
         }
     }
 
-    pub(super) fn config(&self) -> PathBuf {
+    /// Returns the file that the unit reads unless a drop-in names another.
+    pub(super) fn default_config(&self) -> PathBuf {
         match self {
             Self::Main => Path::new(CONFIG_DIRECTORY).join("config.toml"),
             Self::Instance(name) => Path::new(CONFIG_DIRECTORY).join(format!("{name}.toml")),
@@ -82,6 +88,16 @@ impl Unit {
     /// Returns the directory that systemd creates for the unit's user.
     pub(super) fn state_directory(&self) -> PathBuf {
         Path::new("/var/lib").join(self.short_name())
+    }
+
+    /// Returns whether the directory of `file` exists, and is writable, by the time the service starts.
+    pub(super) fn is_directory_provided(&self, file: &Path) -> bool {
+        parent_dir(file) == self.state_directory() || parent_dir(file) == Path::new(RUNTIME_DIRECTORY)
+    }
+
+    /// Returns the directory that has the unit's credentials while the unit runs.
+    pub(super) fn credential_directory(&self) -> PathBuf {
+        Path::new("/run/credentials").join(self.to_string())
     }
 
     /// Returns the path of the generated drop-in. The number lets the administrator's own drop-ins override it.
@@ -103,17 +119,18 @@ impl Unit {
         by_name.into_values().collect()
     }
 
-    /// Returns whether systemd has a unit file for this unit.
-    pub(super) fn has_unit_file(&self) -> bool {
-        let template = if *self == Self::Main { "outboxd.service" } else { "outboxd@.service" };
-        let exists = |directory: &Path| directory.join(template).exists() || directory.join(self.to_string()).exists();
-        UNIT_PATH.into_iter().map(Path::new).any(exists)
+    /// Returns the unit's own file, or else its template.
+    pub(super) fn unit_file(&self) -> Option<PathBuf> {
+        let template = matches!(self, Self::Instance(_)).then(|| "outboxd@.service".to_owned());
+        let find = |name: String| {
+            UNIT_PATH.iter().map(|directory| Path::new(directory).join(&name)).rfind(|path| path.exists())
+        };
+        [self.to_string()].into_iter().chain(template).find_map(find)
     }
 
-    /// Returns the user that the drop-ins set. Asking systemd would not work while an image is built.
-    pub(super) fn user_in_drop_ins(&self) -> Option<String> {
-        let texts = self.drop_ins().into_iter().filter_map(|path| std::fs::read_to_string(path).ok());
-        texts.filter_map(|text| last_user(&text)).next_back()
+    /// Returns whether the unit exists, or has drop-ins that an installation will put into effect.
+    pub(super) fn has_files(&self) -> bool {
+        self.unit_file().is_some() || !self.drop_ins().is_empty()
     }
 }
 
@@ -129,12 +146,6 @@ pub(super) fn is_plain_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= 200 && name.chars().all(is_plain)
 }
 
-fn last_user(unit_text: &str) -> Option<String> {
-    let mut settings = unit_text.lines().filter_map(|line| line.split_once('='));
-    let (_, user) = settings.rfind(|(key, _)| key.trim() == "User")?;
-    Some(user.trim().to_owned())
-}
-
 /// Returns the entries of a directory, or none if it cannot be read.
 pub(super) fn list(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
@@ -147,11 +158,11 @@ mod tests {
 
     #[test]
     fn configuration_selects_the_unit() {
-        let unit = |path: &str| Unit::reading(Path::new(path));
+        let unit = |path: &str| Unit::with_default_config(Path::new(path));
         assert_eq!(unit("/etc/outboxd/config.toml"), Some(Unit::Main));
         let blog = unit("/etc/outboxd/my-blog.v2.toml").unwrap();
         assert_eq!(blog.to_string(), "outboxd@my-blog.v2.service");
-        assert_eq!(blog.config(), Path::new("/etc/outboxd/my-blog.v2.toml"));
+        assert_eq!(blog.default_config(), Path::new("/etc/outboxd/my-blog.v2.toml"));
         assert_eq!(Unit::named(&blog.to_string()), Some(blog));
         for path in
             ["/srv/a.toml", "/etc/outboxd/a/b.toml", "/etc/outboxd/a b.toml", "/etc/outboxd/.toml", "/etc/outboxd/a"]
@@ -165,14 +176,5 @@ mod tests {
         for name in ["outboxd@.service", "outboxd-backup.service", "outboxd.timer"] {
             assert_eq!(Unit::named(name), None, "{name}");
         }
-    }
-
-    #[test]
-    fn last_assignment_of_the_user_counts() {
-        assert_eq!(
-            last_user("[Service]\r\nUser=a\r\n User = b \r\n#User=c\r\nDynamicUser=no\r\n").as_deref(),
-            Some("b")
-        );
-        assert_eq!(last_user("[Service]\nGroup=a\n"), None);
     }
 }

@@ -2,14 +2,16 @@
 
 use super::description::Description;
 use crate::control::status::Status;
+use crate::control::supervision::Supervision;
 use crate::telemetry::humanize::{count_with, duration};
 use crate::telemetry::shared_status::ConfigStatus;
 use outboxd_store::sqlite::orphaned_wal;
 use outboxd_store::suggest;
 
-pub(super) fn stuck(task: &str) -> Description {
-    let fix = "see `journalctl -u outboxd`; the systemd watchdog restarts the daemon, otherwise restart it manually";
-    Description::with_report("A task of the daemon is stuck", task, fix)
+pub(super) fn stuck(task: &str, pid: Option<u32>) -> Description {
+    let log = Supervision::of(pid).log();
+    let fix = format!("see {log}; the systemd watchdog restarts the daemon, otherwise restart it manually");
+    Description::with_report("A task of the daemon is stuck", task, &fix)
 }
 
 pub(super) fn tables_dropped(why: &str) -> Description {
@@ -27,8 +29,8 @@ pub(super) fn state_unreadable(records: &[String]) -> Description {
 }
 
 pub(super) fn halted(status: &Status) -> Description {
-    let fix = "look for the first error in `journalctl -u outboxd`";
-    Description::with_fix("The daemon has halted", &status.last_error, fix)
+    let fix = format!("look for the first error in {}", Supervision::of(status.pid).log());
+    Description::with_fix("The daemon has halted", &status.last_error, &fix)
 }
 
 pub(super) fn unwritable(why: &str) -> Description {
@@ -79,13 +81,14 @@ pub(crate) fn finish_maintenance() -> String {
     format!("start the daemon or run `{finish}`, either of which finishes the maintenance")
 }
 
-pub(super) fn reload_rejected(config: &ConfigStatus) -> Description {
+pub(super) fn reload_rejected(config: &ConfigStatus, pid: Option<u32>) -> Description {
     let ConfigStatus { generation, last_reload_message: why, .. } = config;
     let advice = format!(
         "Configuration generation {generation} remains in effect. Run `{}`, then `{}`. If a key requires a restart, \
-         run `systemctl restart outboxd`.",
+         {}.",
         suggest!(ConfigCheck),
-        suggest!(Reload)
+        suggest!(Reload),
+        Supervision::of(pid).instruction("restart")
     );
     let errors = Vec::from_iter(why.lines().map(String::from));
     Description::listing("The last reload was rejected", &errors, "; ", &advice)

@@ -96,7 +96,7 @@ pub(in crate::control) fn find<'a>(facts: &'a Facts<'a>) -> Vec<Problem<'a>> {
     if facts.parked.aggregates > 0 {
         found.add(Parked, || outbox::parked(&facts.parked));
     }
-    if let Some(Status { inbox, config, copy, .. }) = facts.status {
+    if let Some(Status { inbox, config, copy, pid, .. }) = facts.status {
         if inbox.counts.dead > 0 {
             found.add(DeadLetters, || inbox::dead_letters(inbox.counts));
         }
@@ -105,7 +105,7 @@ pub(in crate::control) fn find<'a>(facts: &'a Facts<'a>) -> Vec<Problem<'a>> {
             found.add(InboxMissed, || inbox::missed(inbox.counts.missed));
         }
         if config.last_reload == LastReload::Rejected {
-            found.add(ReloadRejected, || database::reload_rejected(config));
+            found.add(ReloadRejected, || database::reload_rejected(config, *pid));
         }
     }
     if let Some(copy) = facts.status.and_then(|status| status.copy.as_deref()) {
@@ -153,7 +153,7 @@ impl Facts<'_> {
 fn find_in_database<'a>(facts: &'a Facts<'a>, found: &mut Found<'a>) {
     let Facts { problems, locked_seconds: seconds, .. } = *facts;
     for task in facts.stuck {
-        found.add(Stuck, || database::stuck(task));
+        found.add(Stuck, || database::stuck(task, facts.status.and_then(|status| status.pid)));
     }
     found.add_if(TablesDropped, present(&problems.dropped), database::tables_dropped);
     found.add_if(ObjectsMissing, any(facts.missing_objects), database::objects_missing);

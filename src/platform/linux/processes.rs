@@ -57,6 +57,18 @@ pub(crate) fn process_credentials(pid: u32) -> Option<Credentials> {
     Some(Credentials { uid, groups })
 }
 
+/// Returns `outboxd` or `outboxd@NAME`, if the process belongs to that service of the system's systemd.
+pub(crate) fn service_of(pid: u32) -> Option<String> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+    text.lines().find_map(service_in_cgroup).map(str::to_owned)
+}
+
+/// A daemon that was started by hand belongs to some other unit, such as that of a login or of cron.
+fn service_in_cgroup(path: &str) -> Option<&str> {
+    let mut services = path.split('/').filter_map(|part| part.strip_suffix(".service"));
+    services.next().filter(|name| *name == "outboxd" || name.starts_with("outboxd@"))
+}
+
 /// Returns a process's soft limit on open files.
 pub(crate) fn descriptor_limit(pid: u32) -> Option<u64> {
     let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
@@ -73,4 +85,20 @@ pub(crate) fn is_hangup_ignored() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     mask.is_some_and(|mask| mask & (1 << (Signal::HUP.as_raw() - 1)) != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_systems_own_units_of_outboxd_are_named() {
+        assert_eq!(service_in_cgroup("0::/system.slice/outboxd.service"), Some("outboxd"));
+        assert_eq!(service_in_cgroup("0::/system.slice/system-outboxd.slice/outboxd@a.service"), Some("outboxd@a"));
+        for other in
+            ["0::/system.slice/cron.service", "0::/user.slice/user@1000.service/app.slice/outboxd.service", "0::/"]
+        {
+            assert_eq!(service_in_cgroup(other), None, "{other}");
+        }
+    }
 }

@@ -71,14 +71,63 @@ fn files_and_services_of_others_are_left_alone() {
     host.sh("sed s/shop/blog/ /etc/outboxd/config.toml > /etc/outboxd/blog.toml");
     let refusal = host.fail(78, "service install --config /etc/outboxd/blog.toml");
     host.sh(refusal.split('`').nth(1).expect("a command"));
-    assert_contains(&host.sh("outboxd service install --config /etc/outboxd/blog.toml"), &["has no dashboard"]);
-    host.sh("outboxd service install; outboxd service uninstall --config /etc/outboxd/blog.toml");
+    let blog = "--config /etc/outboxd/blog.toml";
+    host.assert_refuses(78, blog, &["outboxd.service has the same http.listen (127.0.0.1:8787)"]);
+    // A port that some other program has taken may be free again soon.
+    host.sh("systemctl disable --now outboxd");
+    host.sh(&format!("systemd-run --unit trial --property Type=notify {COPY} run"));
+    assert_contains(&host.sh(&format!("outboxd service install {blog}")), &["has no dashboard"]);
+    host.sh("systemctl stop trial");
+    host.assert_refuses(78, "", &["outboxd@blog.service has the same http.listen"]);
+    host.sh(&format!("outboxd service uninstall {blog}; outboxd service install"));
 
     let drop_in = "/etc/systemd/system/outboxd.service.d/10-install.conf";
     host.sh(&format!("echo Nice=5 >> {drop_in}"));
     host.assert_refuses(78, "", &["10-install.conf was not written by this command, or has been edited"]);
     host.sh("outboxd service uninstall");
     assert_eq!(host.installed_files(), format!("/etc/systemd/system/outboxd.service.d\n{drop_in}\n{COPY}\n"));
+}
+
+#[test]
+fn draft_must_continue_the_stream_the_subjects_and_the_source() {
+    let host = Host::boot_with_sudo();
+    host.start_nats();
+    host.sh(&format!("outboxd db init {SHOP}"));
+    let run_with = |variables: &str| {
+        let run = format!("env {variables} outboxd run --database {SHOP}");
+        host.sh(&format!("systemd-run --unit trial --uid shop --property Type=notify {run}"));
+        host.assert_delivers("shop", SHOP);
+        host.sh("systemctl stop trial");
+    };
+    let install = format!("sudo outboxd service install --database {SHOP}");
+    let variables =
+        "OUTBOXD_STREAM_NAME=SHOP OUTBOXD_STREAM_SUBJECTS=shop.* OUTBOXD_RELAY_SUBJECT=shop.all OUTBOXD_SOURCE=eu";
+    run_with(variables);
+    let refusal = host.admin_exits(78, &format!("export {variables}; {install}"));
+    assert_contains(&refusal, &["stream.name = \"SHOP\"", "relay.subject = \"shop.all\"", "source = \"eu\""]);
+    assert_eq!(host.installed_files(), format!("{COPY}\n"));
+
+    // Variables in a drop-in count, and so does a configuration that the operator has written.
+    let drop_in = "etc/systemd/system/outboxd.service.d/own.conf";
+    host.machine.write(drop_in, &format!("[Service]\nEnvironment={variables}"));
+    host.admin(&format!("{install} --dry-run; sudo rm /{drop_in}"));
+    host.machine.write("etc/outboxd/config.toml", &format!("database.path = '{SHOP}'"));
+    host.admin(&format!("{install} --dry-run; sudo rm /etc/outboxd/config.toml"));
+    run_with("");
+    host.admin(&install);
+    host.assert_delivers("shop", SHOP);
+}
+
+#[test]
+fn draft_needs_an_absolute_path() {
+    let host = Host::boot_with_sudo();
+    host.sh(&format!("outboxd db init {SHOP}; chmod 0755 /srv/shop/data; ln -s data /srv/shop/current"));
+    let install = "cd /srv/shop/current; sudo outboxd service install --database";
+    assert_contains(&host.admin_exits(2, &format!("{install} app.db")), &["absolute path"]);
+    host.admin(&format!("{install} $PWD/app.db"));
+    assert_contains(&host.machine.read("etc/outboxd/config.toml"), &["/srv/shop/current/app.db"]);
+    // Nothing is written for an existing configuration.
+    host.admin(&format!("{install} app.db"));
 }
 
 #[test]

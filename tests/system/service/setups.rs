@@ -44,6 +44,41 @@ fn captures_run_with_the_least_access_that_works() {
 }
 
 #[test]
+fn read_only_capture_can_read_a_wal_with_another_group_and_a_file_without_names() {
+    let host = Host::boot();
+    host.start_nats();
+    host.sql("shop", SHOP, "PRAGMA journal_mode = WAL");
+    host.sh(&format!(
+        "groupadd readers; chgrp -R readers /srv/shop/data; chmod 0750 /srv/shop/data; chmod 0640 {SHOP}"
+    ));
+    // With the setgid bit, the WAL gets the file's group.
+    host.sh("chmod g+s /srv/shop/data");
+    host.assert_captures("old", "shop", SHOP, true);
+    host.sh("chmod g-s /srv/shop/data; outboxd service install --config /etc/outboxd/old.toml");
+    host.assert_captures("new", "shop", SHOP, true);
+    assert_eq!(["outboxd@old", "outboxd@new"].map(|unit| host.show(unit, "User")), ["outboxd", "shop"]);
+    host.sh(&format!("systemd-run --uid shop sqlite3 {SHOP} 'INSERT INTO orders VALUES (9)' '.shell sleep 600'"));
+    for name in ["old", "new"] {
+        await_containing("orders/9", s(60), || {
+            host.sh(&format!("outboxd events list --config /etc/outboxd/{name}.toml"))
+        });
+    }
+
+    host.sh("chown -R 4711:4711 /srv/blog/data; chmod -R a+rX /srv/blog/data");
+    host.assert_captures("volume", "root", BLOG, true);
+}
+
+#[test]
+fn home_that_is_a_link_is_revealed() {
+    let host = Host::boot();
+    host.sh("mkdir /srv/homes; cp -a /home/shop /srv/homes; mv /home /home.before; ln -s srv/homes /home");
+    let database = "/srv/homes/shop/app.db";
+    host.sql("shop", database, "CREATE TABLE orders (id)");
+    let installed = host.sh(&format!("outboxd db init {database}; outboxd service install --database {database}"));
+    assert_contains(&installed, &["is running as shop"]);
+}
+
+#[test]
 fn read_only_capture_that_ran_by_hand_is_installed_only_with_its_outbox() {
     let host = Host::boot();
     let run = format!("{CARGO_BIN} run --capture-from {SHOP} --capture orders --read-only");

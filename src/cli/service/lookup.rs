@@ -1,0 +1,267 @@
+//! Finds the service that a command works on, so that the command sees what the service's daemon sees.
+//!
+//! A command works on a service if it reads the same configuration file and arrives at the same database. It then
+//! [inherits](Inherited) the unit's variables, the flags in `ExecStart=` and the [credentials](super::secrets). Without
+//! `--config`, a command reads the file that `outboxd.service` reads.
+//!
+//! Some settings cannot be known: an environment file that is closed to this user, a script in `ExecStart=`, or a drop-in
+//! that was edited after the start. [`Service::check_daemon`] notices if they lead the daemon to another database.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{Access, access};
+
+use super::identity::{self, Identity};
+use super::refusal::Refusal;
+use super::secrets::{Restriction, ServiceSecrets};
+use super::settings::{Environment, UnitSettings};
+use super::systemd;
+use super::unit::Unit;
+use crate::cli::context::Context;
+use crate::cli::{self, CliError};
+use crate::config::{self, Config, Inherited, LoadOptions};
+use crate::platform::Credentials;
+use outboxd_store::sqlite::accounts::SystemAccounts;
+use outboxd_store::sqlite::connection::parent_dir;
+use outboxd_store::sqlite::lock_file;
+use outboxd_store::suggestion::{Target, shell};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A unit, with the inputs of its daemon.
+#[derive(Clone, Debug)]
+pub(in crate::cli) struct Service {
+    pub(super) unit: Unit,
+    /// The configuration file that the daemon reads.
+    pub(super) config: PathBuf,
+    /// `None` if the unit's user does not exist.
+    identity: Option<Identity>,
+    /// An environment file that another user can write, unless the service has all rights of the caller.
+    foreign_environment: Option<PathBuf>,
+    /// The same for the configuration file.
+    has_foreign_config: bool,
+    inherited: Arc<Inherited>,
+}
+
+/// Returns the options of a command on a service together with that service, or else `load` as it is.
+///
+/// `database` is an argument of the command that stands for `--database`.
+///
+/// # Errors
+/// Fails if nothing tells which of two services the command means.
+pub(in crate::cli) fn find(
+    load: &LoadOptions,
+    database: Option<&Path>,
+) -> Result<(LoadOptions, Option<Service>), CliError> {
+    if !systemd::is_running() {
+        return Ok((load.clone(), None));
+    }
+    let followed = with_main_config(load);
+    let command = LoadOptions { database: database.map(Into::into).or(load.database.clone()), ..followed.clone() };
+    let mut services = command.file().map(|file| Service::reading(&file, load)).unwrap_or_default();
+    services.retain(|service| service.unit.has_files() && service.is_addressed_by(&command));
+    match services.as_slice() {
+        // The search path then only decides whether a suggested command needs `--config`.
+        [] if load.named_file().is_some() => Ok((followed, None)),
+        [] => Ok((load.clone(), None)),
+        [first, second, ..] if first.rank() == second.rank() && first.database() != second.database() => {
+            let message = format!("{} and {} both read {}", first.unit, second.unit, first.config.display());
+            Err(CliError::usage(message).fix("name the database of one of them with --database"))
+        }
+        [first, ..] => Ok((first.inherited_by(&followed), Some(first.clone()))),
+    }
+}
+
+/// Replaces the default configuration file by the one that a drop-in gives to `outboxd.service`.
+fn with_main_config(load: &LoadOptions) -> LoadOptions {
+    let default = Unit::Main.default_config();
+    let actual = Service::of(Unit::Main).config;
+    let found = LoadOptions { search_paths: load.search_paths.clone(), ..LoadOptions::default() }.file();
+    let is_replaced = actual != default && found.is_none_or(|found| found == default);
+    let search_paths = if is_replaced { vec![actual] } else { load.search_paths.clone() };
+    LoadOptions { search_paths, ..load.clone() }
+}
+
+impl Service {
+    /// Reads the files of a unit, which need not be installed.
+    pub(super) fn of(unit: Unit) -> Self {
+        Self::read(unit, &LoadOptions::default())
+    }
+
+    /// `command` has the caller's own variables.
+    fn read(unit: Unit, command: &LoadOptions) -> Self {
+        let settings = UnitSettings::read(&unit);
+        let Environment { variables, foreign_file } = settings.environment();
+        let flags = settings.arguments(&variables).and_then(cli::daemon_flags).unwrap_or_default();
+        let options = LoadOptions { environment: Vec::from_iter(variables), ..flags };
+        let directory = settings.directory();
+        let config = options.named_file().map_or_else(|| unit.default_config(), |(_, path)| directory.join(path));
+
+        let identity = settings.identity(&SystemAccounts);
+        let has_all_rights = identity.as_ref().is_some_and(|identity| [0, identity::own_uid()].contains(&identity.uid));
+        let foreign_environment = foreign_file.filter(|_| !has_all_rights);
+        let has_foreign_config = !has_all_rights && config.is_file() && identity::is_writable_by_others(&config);
+        let restriction = (foreign_environment.is_some() || has_foreign_config).then(|| {
+            let own_paths = command.environment.iter().filter(|(name, _)| name.starts_with("OUTBOXD_"));
+            let own_paths = own_paths.filter_map(|(_, value)| std::path::absolute(value).ok());
+            Restriction::new(identity.clone().unwrap_or_else(Identity::nobody), own_paths.collect())
+        });
+        let credential_directory = unit.credential_directory();
+        let files = Box::new(ServiceSecrets { credential_directory, credentials: settings.credentials, restriction });
+        let inherited = Arc::new(Inherited { service: unit.to_string(), options, directory, files });
+        Self { unit, config, identity, foreign_environment, has_foreign_config, inherited }
+    }
+
+    /// Returns the services that read a configuration file, the most likely one first.
+    fn reading(file: &Path, command: &LoadOptions) -> Vec<Self> {
+        let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+        let mut units = Unit::set_up();
+        units.insert(Unit::Main);
+        units.extend(Unit::with_default_config(&file));
+        units.extend(file.canonicalize().ok().and_then(|target| Unit::with_default_config(&target)));
+        let mut services = Vec::from_iter(units.into_iter().map(|unit| Self::read(unit, command)));
+        // `--config /dev/null` asks for no configuration at all.
+        let is_device = file.exists() && !file.is_file() && command.named_file().is_some();
+        services.retain(|service| !is_device && is_same_path(&service.config, &file));
+        services.sort_by_cached_key(|service| std::cmp::Reverse(service.rank()));
+        services
+    }
+
+    /// Returns the service of `service install` and `service uninstall`.
+    pub(super) fn selected_by(load: &LoadOptions) -> Result<Self, Refusal> {
+        let Some((_, path)) = load.named_file() else { return Ok(Self::read(Unit::Main, load)) };
+        let first = Self::reading(&path, load).into_iter().next();
+        first.ok_or_else(|| Refusal::ConfigElsewhere(std::path::absolute(&path).unwrap_or(path)))
+    }
+
+    /// The template has an instance for any name, so a unit that somebody has set up comes before the file's namesake.
+    fn rank(&self) -> (bool, bool) {
+        (Unit::set_up().contains(&self.unit), self.config == self.unit.default_config())
+    }
+
+    /// Returns the options with which the daemon loads its configuration.
+    pub(super) fn options(&self) -> LoadOptions {
+        self.inherited_by(&LoadOptions { path: Some(self.config.clone()), ..LoadOptions::default() })
+    }
+
+    /// Returns the options with which a suggested command reaches this service.
+    pub(super) fn target(&self) -> Target {
+        let config = (self.unit != Unit::Main).then(|| self.config.display().to_string());
+        Target { config, ..Target::default() }
+    }
+
+    fn inherited_by(&self, command: &LoadOptions) -> LoadOptions {
+        LoadOptions { inherited: Some(self.inherited.clone()), ..command.clone() }
+    }
+
+    /// Returns `None` if the configuration file cannot be read.
+    pub(super) fn database(&self) -> Option<PathBuf> {
+        config::preview(&self.options()).map(|config| config.database.path)
+    }
+
+    /// Returns whether the command's flags and variables leave the service's database in place.
+    fn is_addressed_by(&self, command: &LoadOptions) -> bool {
+        if !command.names_database() {
+            return true;
+        }
+        let requested = config::preview(&self.inherited_by(command));
+        requested.zip(self.database()).is_some_and(|(requested, own)| is_same_path(&requested.database.path, &own))
+    }
+
+    /// Returns the unit's name as an argument for `systemctl` in a shell.
+    pub(in crate::cli) fn name(&self) -> String {
+        shell::quote(&self.unit.short_name())
+    }
+
+    /// Returns the daemon's user and groups, unless the user does not exist.
+    pub(in crate::cli) fn credentials(&self) -> Option<Credentials> {
+        self.identity.clone().map(|Identity { uid, groups, .. }| Credentials { uid, groups })
+    }
+
+    /// Fails if another user's file leads the command to a database or a socket that the service could not use itself.
+    /// `is_database_confirmed` means that the caller has named the database too.
+    pub(in crate::cli) fn check_databases(&self, is_database_confirmed: bool) -> Result<(), CliError> {
+        if !is_database_confirmed {
+            let outbox = |config: &Config| match config.tenant_pattern() {
+                Some(pattern) => Some(pattern.root().to_owned()),
+                None => Some(config.database.path.clone()),
+            };
+            self.check_path("database.path", Access::READ_OK | Access::WRITE_OK, outbox)?;
+        }
+        self.check_path("capture.database", Access::READ_OK, |config| config.capture.database.clone())?;
+        self.check_path("admin.socket", Access::WRITE_OK, |config| config.admin.socket.clone())
+    }
+
+    /// Like [`Self::check_databases`], for the file that `outboxd token` writes.
+    pub(in crate::cli) fn check_token_file(&self) -> Result<(), CliError> {
+        self.check_path("http.tokens", Access::WRITE_OK, |config| config.http.tokens.clone())
+    }
+
+    fn check_path(
+        &self,
+        key: &str,
+        needed: Access,
+        path_in: impl Fn(&Config) -> Option<PathBuf>,
+    ) -> Result<(), CliError> {
+        // Root has put the default file in its place, whoever owns it.
+        let default = self.unit.default_config();
+        let is_elsewhere = self.has_foreign_config && self.config != default;
+        let Some(foreign) = self.foreign_environment.as_ref().or(is_elsewhere.then_some(&self.config)) else {
+            return Ok(());
+        };
+        let Some(path) = config::preview(&self.options()).and_then(|config| path_in(&config)) else { return Ok(()) };
+        let in_default = config::preview(&LoadOptions { path: Some(default.clone()), ..LoadOptions::default() });
+        if in_default.and_then(|config| path_in(&config)).as_ref() == Some(&path) {
+            return Ok(());
+        }
+        let is_permitted = || match path.try_exists() {
+            Ok(false) if needed == Access::READ_OK || self.unit.is_directory_provided(&path) => true,
+            Ok(false) => !path.is_symlink() && access(parent_dir(&path), Access::WRITE_OK).is_ok(),
+            Ok(true) | Err(_) => access(&path, needed).is_ok(),
+        };
+        let identity = self.identity.clone().unwrap_or_else(Identity::nobody);
+        if identity.run(is_permitted).unwrap_or(false) {
+            return Ok(());
+        }
+        let message = format!(
+            "another user can write {}, so {} is used only if the service's user {} has access to it; nothing was changed",
+            foreign.display(),
+            path.display(),
+            identity.user_name()
+        );
+        let flag = if key == "database.path" { "pass it with --database, " } else { "" };
+        let fix = format!(
+            "if that path is right, {flag}set {key} to it in {}, or give that user access and run the command as root",
+            default.display()
+        );
+        Err(CliError::config(message).fix(fix))
+    }
+
+    /// Fails if the unit is running, but its daemon is not that of `context`. A daemon that is about to follow a moved
+    /// symbolic link gets the time `patience` to exit.
+    pub(in crate::cli) fn check_daemon(&self, context: &Context, patience: Duration) -> Result<(), CliError> {
+        let is_served = || context.has_daemon() || lock_file::has_relay(context.database());
+        let deadline = Instant::now() + patience;
+        // The daemon may start between the first two questions.
+        while !is_served() && systemd::is_active(&self.unit) && !is_served() {
+            if Instant::now() >= deadline {
+                let database = context.database().display();
+                let message = format!("{} is running, but does not serve {database}", self.unit);
+                return Err(CliError::config(message).fix(format!(
+                    "name the database with --database; if its path has changed, run `systemctl daemon-reload` and \
+                     `systemctl restart {0}`; `systemctl cat {0}` shows what else can set the path",
+                    self.name()
+                )));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+}
+
+/// Compares paths that need not exist.
+pub(super) fn is_same_path(a: &Path, b: &Path) -> bool {
+    a == b || config::is_same_file(a, b)
+}
