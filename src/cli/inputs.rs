@@ -1,10 +1,10 @@
 //! Decides which configuration a command gets: its own, that of a service, or none.
 
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::fs::{Access, access};
+use rustix::io::Errno;
 
 use crate::cli::args::{AssetCommand, Command, ConfigCommand, TenantsCommand};
 use crate::cli::capture::CaptureCommand;
@@ -122,15 +122,14 @@ fn check_daemon(service: &Service, load: &LoadOptions, effect: Effect) -> Result
 
 /// Lets the application's user go on with its cron jobs and deploy scripts, although `/etc/outboxd` is closed to it.
 ///
-/// Any other command needs the file, which may exclude columns, name the destinations or set the retention.
+/// Any other command needs either the daemon or the file, which may exclude columns, name the destinations or set the
+/// retention.
 fn skip_closed_file(load: LoadOptions, command: &Command) -> LoadOptions {
-    let is_closed = |path: &PathBuf| {
-        let error = access(path, Access::READ_OK).err();
-        path.is_absolute() && error.is_some_and(|error| error.kind() == ErrorKind::PermissionDenied)
-    };
-    if load.named_file().is_some() || !load.search_paths.iter().any(is_closed) {
+    let is_closed = |path: &PathBuf| access(path, Access::READ_OK) == Err(Errno::ACCESS);
+    if load.named_file().is_some() || !load.search_paths.first().is_some_and(is_closed) {
         return load;
     }
+    // After `sudo -u`, the current directory is often closed too.
     let mut without = load.clone();
     without.search_paths.retain(|path| !is_closed(path));
     match command {
@@ -138,12 +137,6 @@ fn skip_closed_file(load: LoadOptions, command: &Command) -> LoadOptions {
         Command::Db(DbCommand::Backup { .. } | DbCommand::Check { .. }) | Command::Maintenance(_) => {
             // The file may leave the checkpoints to a replicator.
             connection::disable_all_checkpoints();
-            without
-        }
-        // The daemon knows its configuration, but the file may have moved its socket.
-        Command::Status { .. } | Command::Pause(_) | Command::Resume(_)
-            if Context::load_quietly(&without).is_ok_and(|context| context.has_daemon()) =>
-        {
             without
         }
         _ => load,

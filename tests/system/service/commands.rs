@@ -42,13 +42,13 @@ impl Host {
 fn each_way_to_set_the_database_in_a_unit_reaches_the_commands() {
     let host = Host::with_shop_service();
     host.create_marked_databases();
-    host.machine
-        .write("etc/default/outboxd", &format!("# The shop\r\nOUTBOXD_DATABASE_PATH = '{LIVE}'\r\nA=live.db\r\n"));
+    host.machine.write("etc/default/outboxd", &format!("# The shop\r\nOUTBOXD_DATABASE_PATH = '{LIVE}'\r\n"));
     host.machine.write("srv/other.toml", &format!("database.path = '{LIVE}'"));
     for settings in [
         &format!("Environment=\"OUTBOXD_DATABASE_PATH={LIVE}\""),
         "Environment=OUTBOXD_DATABASE_PATH=/none.db\nEnvironmentFile=-/etc/default/%p*",
-        "WorkingDirectory=/srv/shop/data\nEnvironment=A=live.db\nExecStart=\nExecStart=outboxd run \\\n --database ${A}",
+        "WorkingDirectory=/srv/shop/data\nEnvironment=A=live.db\nExecStart=\n\
+         ExecStart=outboxd run --config %E/outboxd/config.toml \\\n --database ${A}",
         "Environment=OUTBOXD_CONFIG=/srv/other.toml",
         "ExecStart=\nExecStart=outboxd --config /srv/other.toml run",
     ] {
@@ -88,7 +88,7 @@ fn change_is_refused_if_the_running_service_has_another_database() {
     assert_eq!(host.backed_up_marker(""), "old", "nor is a socket that awaits a restart");
 
     host.sh("sed -i '/^.admin/,$d' /etc/outboxd/config.toml");
-    host.restart_with(&format!("ExecStart=\nExecStart=sh -c 'exec outboxd run --database {LIVE}'"));
+    host.restart_with(&format!("ExecStart=\nExecStart=sh -c 'OUTBOXD_DATABASE_PATH={LIVE} exec outboxd run'"));
     let reasons = ["outboxd.service is running, but does not serve", "--database"];
     assert_contains(&host.admin_exits(78, "sudo outboxd pause"), &reasons);
     assert_contains(&host.admin("sudo outboxd events list"), &reasons);
@@ -132,12 +132,12 @@ fn root_opens_nothing_on_the_word_of_the_applications_user() {
     let host = Host::with_shop_service();
     host.start_nats_with("--user shop --pass sesame");
     host.sh(&format!("umask 077; echo sesame > /root/password; outboxd --config /dev/null db init {BLOG}"));
-    host.sh("install -o shop -m 0400 /root/password /home/shop/password");
+    host.sh("install -o shop -m 0400 /root/password /srv/shop/data/password");
     let set = |variable: &str| {
         let script = format!("printf 'OUTBOXD_NATS_USER=shop\\n{variable}\\n' > /home/shop/.env");
         host.machine.run(&["runuser", "-u", "shop", "--", "sh", "-c", &script]);
     };
-    set("OUTBOXD_NATS_PASSWORD_FILE=/home/shop/password");
+    set("OUTBOXD_NATS_PASSWORD_FILE=/srv/shop/data/password");
     host.restart_with("EnvironmentFile=/home/shop/.env");
     host.assert_delivers("shop", SHOP);
     host.admin("sudo outboxd verify");
@@ -191,13 +191,13 @@ fn applications_user_keeps_its_backups_and_deploys_but_gets_no_configuration() {
     for command in ["db init", "db backup b.db", "db check", "maintenance -- true", "status", "pause", "resume"] {
         host.admin(&as_shop(command));
     }
-    for command in ["run", "capture add orders", "db prune", "--config /etc/outboxd/config.toml db backup c.db"] {
+    for command in ["run", "db prune", "--config /etc/outboxd/config.toml db backup c.db"] {
         assert_contains(&host.admin_exits(78, &as_shop(command)), &["Permission denied", "use sudo"]);
     }
     host.admin_exits(2, "sudo -u shop ls /etc/outboxd");
     host.sh("systemctl stop outboxd");
     host.admin(&as_shop("maintenance -- true"));
-    host.admin_exits(78, &as_shop("pause"));
+    host.admin_exits(78, &as_shop("capture add orders"));
 }
 
 #[test]

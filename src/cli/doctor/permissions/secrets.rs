@@ -40,45 +40,91 @@ pub(in crate::cli::doctor) fn check_secrets(loaded: &LoadedConfig, reader: &Cred
         }
     }
     let exposed = Vec::from_iter(secret.iter().filter_map(|path| stat(path)).filter(|file| file.mode & READ > 0));
-    let exposed = quoted(&Vec::from_iter(&exposed));
+    let exposure = format!("every user on this machine can read {}", quoted(&Vec::from_iter(&exposed)));
+    let repair = Repair::new(&obstacles, &exposed, reader);
     if !denied.is_empty() {
-        return describe_denied(&denied, &obstacles, &exposed, reader);
+        let mut reasons = vec![describe_denied(&denied, &obstacles, reader)];
+        reasons.extend((!exposed.is_empty()).then_some(exposure));
+        return Finding::fail(NAME, reasons.join("; "), repair.describe(reader));
     }
     if exposed.is_empty() {
         return Finding::ok(NAME, if secret.is_empty() { "none in files" } else { "" });
     }
-    Finding::warn(NAME, format!("every user on this machine can read {exposed}"), format!("chmod o= {exposed}"))
+    Finding::warn(NAME, exposure, repair.commands(reader))
 }
 
-/// `exposed` lists the secrets that every user can read, quoted for the shell.
-fn describe_denied(denied: &[&Path], obstacles: &[FileStat], exposed: &str, reader: &Credentials) -> Finding {
-    let accounts = &SystemAccounts;
-    let who = accounts.user_name(reader.uid);
-    let group = accounts.group_name(accounts.primary_group(reader.uid).unwrap_or(reader.uid));
+fn describe_denied(denied: &[&Path], obstacles: &[FileStat], reader: &Credentials) -> String {
+    let who = SystemAccounts.user_name(reader.uid);
     let paths = Vec::from_iter(denied.iter().map(|path| path.display().to_string())).join(", ");
-    let describe = |obstacle: &FileStat| format!("{} is {}", obstacle.path.display(), obstacle.describe(accounts));
+    let describe =
+        |obstacle: &FileStat| format!("{} is {}", obstacle.path.display(), obstacle.describe(&SystemAccounts));
     let reasons = Vec::from_iter(obstacles.iter().map(describe)).join(", ");
-    let mut detail = format!("the daemon's user {who} cannot read {paths}: {reasons}");
+    format!("the daemon's user {who} cannot read {paths}: {reasons}")
+}
 
-    let (directories, files): (Vec<_>, Vec<_>) = obstacles.iter().partition(|obstacle| obstacle.required == SEARCH);
-    let ours = directories.iter().find(|directory| directory.path == Path::new(CONFIG_DIRECTORY));
-    let mut commands = Vec::from_iter(ours.map(|ours| match ours.gid != 0 && ours.mode & 0o010 > 0 {
-        true => format!("usermod -aG {} {who}", accounts.group_name(ours.gid)),
-        false => format!("chgrp {group} {CONFIG_DIRECTORY} && chmod 0750 {CONFIG_DIRECTORY}"),
-    }));
-    if !files.is_empty() {
-        commands.push(format!("chgrp {group} {0} && chmod 0640 {0}", quoted(&files)));
+/// The changes after which the daemon can read its files, and other users cannot read its secrets.
+struct Repair<'a> {
+    /// `/etc/outboxd`, if the daemon cannot enter it.
+    config_directory: Option<&'a FileStat>,
+    has_other_closed_directory: bool,
+    /// The files that need the daemon's group.
+    to_share: Vec<&'a FileStat>,
+    /// The files that only need to be closed to other users.
+    to_hide: Vec<&'a FileStat>,
+}
+
+impl<'a> Repair<'a> {
+    fn new(obstacles: &'a [FileStat], exposed: &'a [FileStat], reader: &Credentials) -> Self {
+        let (directories, mut to_share): (Vec<_>, Vec<_>) =
+            obstacles.iter().partition(|entry| entry.required == SEARCH);
+        let (ours, others): (Vec<_>, Vec<_>) =
+            directories.into_iter().partition(|dir| dir.path == Path::new(CONFIG_DIRECTORY));
+        // The daemon may be able to read a secret only because everybody can.
+        let stays_readable = |file: &&FileStat| {
+            FileStat { mode: file.mode & !0o7, required: READ, ..FileStat::clone(file) }.permits(reader)
+        };
+        let (to_hide, needs_group): (Vec<_>, Vec<_>) = exposed.iter().partition(stays_readable);
+        to_share.extend(needs_group);
+        Self {
+            config_directory: ours.first().copied(),
+            has_other_closed_directory: !others.is_empty(),
+            to_share,
+            to_hide,
+        }
     }
-    if !exposed.is_empty() {
-        detail += &format!("; every user on this machine can read {exposed}");
-        commands.push(format!("chmod o= {exposed}"));
+
+    /// Returns one line for the shell, which may be empty.
+    fn commands(&self, reader: &Credentials) -> String {
+        let accounts = &SystemAccounts;
+        let who = accounts.user_name(reader.uid);
+        let group = accounts.group_name(accounts.primary_group(reader.uid).unwrap_or(reader.uid));
+        let mut commands = Vec::new();
+        match self.config_directory {
+            Some(ours) if ours.gid != 0 && ours.mode & 0o010 > 0 => {
+                commands.push(format!("usermod -aG {} {who}", accounts.group_name(ours.gid)));
+            }
+            Some(_) => commands.push(format!("chgrp {group} {CONFIG_DIRECTORY} && chmod 0750 {CONFIG_DIRECTORY}")),
+            None => {}
+        }
+        if !self.to_share.is_empty() {
+            commands.push(format!("chgrp {group} {0} && chmod 0640 {0}", quoted(&self.to_share)));
+        }
+        if !self.to_hide.is_empty() {
+            commands.push(format!("chmod o= {}", quoted(&self.to_hide)));
+        }
+        commands.join(" && ")
     }
-    let mut steps = Vec::from_iter((!commands.is_empty()).then(|| commands.join(" && ")));
-    if directories.len() > usize::from(ours.is_some()) {
-        steps.push(format!("move the file to a directory that {who} can access, such as {CONFIG_DIRECTORY}"));
+
+    /// Returns all steps for a daemon that cannot read some of its files.
+    fn describe(&self, reader: &Credentials) -> String {
+        let mut steps = Vec::from_iter(Some(self.commands(reader)).filter(|commands| !commands.is_empty()));
+        if self.has_other_closed_directory {
+            let who = SystemAccounts.user_name(reader.uid);
+            steps.push(format!("move the file to a directory that {who} can access, such as {CONFIG_DIRECTORY}"));
+        }
+        steps.push(if self.config_directory.is_some() { "restart the daemon".into() } else { suggest!(Reload).into() });
+        steps.join(", then ")
     }
-    steps.push(if ours.is_some() { "restart the daemon".into() } else { suggest!(Reload).to_string() });
-    Finding::fail(NAME, detail, steps.join(", then "))
 }
 
 /// Returns the directories on the path, and the file itself, that keep `reader` from reading the file. Missing files
