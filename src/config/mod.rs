@@ -37,7 +37,7 @@ pub use keys::{Config, Handler, Http, Inbox, Nats, Stream, Webhook};
 pub(crate) use load::{EffectiveValue, is_same_file, preview};
 pub use load::{LoadOptions, LoadedConfig, MAX_FILE_BYTES, PrivateBroker, load, load_lenient, parse};
 pub use outboxd_store::sqlite::connection::Synchronous;
-pub(crate) use overrides::DEFAULT_WEBHOOK;
+pub(crate) use overrides::{DEFAULT_WEBHOOK, is_known_variable};
 pub use problem::{Location, MAX_PROBLEMS, Problem, Problems};
 pub(crate) use reload::KeyChange;
 pub use reload::{ReloadPlan, diff, plan};

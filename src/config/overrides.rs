@@ -52,6 +52,11 @@ fn key_of_variable(name: &str) -> Option<&'static Key> {
     key.or_else(|| keys::tables().into_iter().find(|table| keys::env_var(table) == name).and_then(shorthand))
 }
 
+/// Returns whether outboxd reads a variable with the `OUTBOXD_` prefix.
+pub(crate) fn is_known_variable(name: &str) -> bool {
+    key_of_variable(name).is_some() || RESERVED_ENV_VARS.contains(&name)
+}
+
 impl ConfigParser {
     pub(super) fn read_overrides(&mut self, options: &LoadOptions) {
         if let Some(inherited) = &options.inherited {

@@ -240,6 +240,10 @@ impl TableResult {
 }
 
 fn with_resume_hint(error: CliError, events: i64) -> CliError {
+    // The problems of an invalid configuration have been printed already.
+    if error.message.is_empty() {
+        return error;
+    }
     let remedy = if error.exit == Exit::Failure { "" } else { "; run the same command again to continue" };
     let events = count_with(events.unsigned_abs(), "event was", "events were");
     let message = format!("{} ({events} created{remedy})", error.message);

@@ -37,9 +37,7 @@ pub(super) fn run(context: &Context, options: &ReplayOptions) -> Result<Exit, Cl
         return Err(HistoryError::Refused(Refusal::InvalidHandler { problem: handler.to_string() }).into());
     }
     let dry_run = options.change.dry_run;
-    if dry_run && options.again {
-        require_lasting_credentials(context)?;
-    }
+    check_credentials(context, dry_run && options.again)?;
     let plan = preview(context, &conn, config, inbox, selection.clone(), dry_run)?;
     // A program that embeds the daemon may have functions for the events that have no handler here.
     let may_run = plan.forecast.events + plan.forecast.skipped.no_handler > 0;
@@ -51,17 +49,21 @@ pub(super) fn run(context: &Context, options: &ReplayOptions) -> Result<Exit, Cl
     options.change.json.print(&ReplayReport::new(config, &selection, plan, dry_run, command, replay))
 }
 
-/// After this dry run, the operator stops the service and empties a table. The replay must not fail then.
-fn require_lasting_credentials(context: &Context) -> Result<(), CliError> {
+/// After the dry run of a rebuild, the operator stops the service and empties a table. The replay must not fail then.
+fn check_credentials(context: &Context, precedes_stop: bool) -> Result<(), CliError> {
     let Some((key, path)) = context.transient_nats_credential() else { return Ok(()) };
+    if !precedes_stop && path.exists() {
+        return Ok(());
+    }
     let variable = config::keys::env_var(key);
     let message = format!(
-        "the replay would fail once the service is stopped, because {key} is the credential {}, whose source is \
+        "the replay cannot connect while the service is stopped, because {key} is the credential {}, whose source is \
          encrypted or closed to this user",
         path.display()
     );
     Err(CliError::config(message).fix(format!(
-        "run the commands as root; for an encrypted credential, also set {variable} to the path of a decrypted copy"
+        "run both the dry run and the replay as root and, for an encrypted credential, with {variable} set to the path \
+         of a decrypted copy"
     )))
 }
 

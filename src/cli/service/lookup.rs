@@ -2,16 +2,11 @@
 //!
 //! A command works on a service if it reads the same configuration file and arrives at the same database. It then
 //! [inherits](Inherited) the unit's variables, the flags in `ExecStart=` and the [credentials](super::secrets). Without
-//! `--config`, a command reads the file that `outboxd.service` reads.
-//!
-//! Some settings cannot be known: an environment file that is closed to this user, a script in `ExecStart=`, or a drop-in
-//! that was edited after the start. [`Service::check_daemon`] notices if they lead the daemon to another database.
+//! `--config`, a command reads the file of the service whose database it names, or else that of
+//! `outboxd.service`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-use rustix::fs::{Access, access};
 
 use super::identity::{self, Identity};
 use super::refusal::Refusal;
@@ -19,16 +14,11 @@ use super::secrets::{Restriction, ServiceSecrets};
 use super::settings::{Environment, UnitSettings};
 use super::systemd;
 use super::unit::Unit;
-use crate::cli::context::Context;
 use crate::cli::{self, CliError};
-use crate::config::{self, Config, Inherited, LoadOptions};
+use crate::config::{self, Inherited, LoadOptions};
 use crate::platform::Credentials;
 use outboxd_store::sqlite::accounts::SystemAccounts;
-use outboxd_store::sqlite::connection::parent_dir;
-use outboxd_store::sqlite::lock_file;
 use outboxd_store::suggestion::{Target, shell};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A unit, with the inputs of its daemon.
 #[derive(Clone, Debug)]
@@ -37,11 +27,11 @@ pub(in crate::cli) struct Service {
     /// The configuration file that the daemon reads.
     pub(super) config: PathBuf,
     /// `None` if the unit's user does not exist.
-    identity: Option<Identity>,
+    pub(super) identity: Option<Identity>,
     /// An environment file that another user can write, unless the service has all rights of the caller.
-    foreign_environment: Option<PathBuf>,
+    pub(super) foreign_environment: Option<PathBuf>,
     /// The same for the configuration file.
-    has_foreign_config: bool,
+    pub(super) has_foreign_config: bool,
     inherited: Arc<Inherited>,
 }
 
@@ -65,13 +55,32 @@ pub(in crate::cli) fn find(
     match services.as_slice() {
         // The search path then only decides whether a suggested command needs `--config`.
         [] if load.named_file().is_some() => Ok((followed, None)),
-        [] => Ok((load.clone(), None)),
+        [] => Ok(match find_by_database(&command) {
+            Some(service) => {
+                (LoadOptions { path: Some(service.config.clone()), ..service.inherited_by(load) }, Some(service))
+            }
+            None => (load.clone(), None),
+        }),
         [first, second, ..] if first.rank() == second.rank() && first.database() != second.database() => {
             let message = format!("{} and {} both read {}", first.unit, second.unit, first.config.display());
             Err(CliError::usage(message).fix("name the database of one of them with --database"))
         }
         [first, ..] => Ok((first.inherited_by(&followed), Some(first.clone()))),
     }
+}
+
+/// Finds an instance by its database. The command would otherwise use the server and the stream of `outboxd.service`.
+fn find_by_database(command: &LoadOptions) -> Option<Service> {
+    let has_own_file = command.file().is_some_and(|file| file.is_relative());
+    if !command.names_database() || has_own_file {
+        return None;
+    }
+    let mut services = Unit::set_up().into_iter().map(|unit| Service::read(unit, command));
+    services.find(|service| {
+        let with_its_file = LoadOptions { path: Some(service.config.clone()), ..command.clone() };
+        // Another user's file must not claim a database that is closed to the service.
+        service.is_addressed_by(&with_its_file) && service.check_databases(false).is_ok()
+    })
 }
 
 /// Replaces the default configuration file by the one that a drop-in gives to `outboxd.service`.
@@ -93,8 +102,10 @@ impl Service {
     /// `command` has the caller's own variables.
     fn read(unit: Unit, command: &LoadOptions) -> Self {
         let settings = UnitSettings::read(&unit);
-        let Environment { variables, foreign_file } = settings.environment();
+        let Environment { mut variables, foreign_file } = settings.environment();
         let flags = settings.arguments(&variables).and_then(cli::daemon_flags).unwrap_or_default();
+        // A variable such as `OUTBOXD_OPTS` has had its effect, and is no misspelled key.
+        variables.retain(|name, _| config::is_known_variable(name) || !settings.is_in_command(name));
         let options = LoadOptions { environment: Vec::from_iter(variables), ..flags };
         let directory = settings.directory();
         let config = options.named_file().map_or_else(|| unit.default_config(), |(_, path)| directory.join(path));
@@ -166,8 +177,9 @@ impl Service {
         if !command.names_database() {
             return true;
         }
-        let requested = config::preview(&self.inherited_by(command));
-        requested.zip(self.database()).is_some_and(|(requested, own)| is_same_path(&requested.database.path, &own))
+        let Some(own) = config::preview(&self.options()) else { return false };
+        let Some(requested) = config::preview(&self.inherited_by(command)) else { return false };
+        is_same_path(&own.database.path, &requested.database.path) && own.capture.database == requested.capture.database
     }
 
     /// Returns the unit's name as an argument for `systemctl` in a shell.
@@ -178,86 +190,6 @@ impl Service {
     /// Returns the daemon's user and groups, unless the user does not exist.
     pub(in crate::cli) fn credentials(&self) -> Option<Credentials> {
         self.identity.clone().map(|Identity { uid, groups, .. }| Credentials { uid, groups })
-    }
-
-    /// Fails if another user's file leads the command to a database or a socket that the service could not use itself.
-    /// `is_database_confirmed` means that the caller has named the database too.
-    pub(in crate::cli) fn check_databases(&self, is_database_confirmed: bool) -> Result<(), CliError> {
-        if !is_database_confirmed {
-            let outbox = |config: &Config| match config.tenant_pattern() {
-                Some(pattern) => Some(pattern.root().to_owned()),
-                None => Some(config.database.path.clone()),
-            };
-            self.check_path("database.path", Access::READ_OK | Access::WRITE_OK, outbox)?;
-        }
-        self.check_path("capture.database", Access::READ_OK, |config| config.capture.database.clone())?;
-        self.check_path("admin.socket", Access::WRITE_OK, |config| config.admin.socket.clone())
-    }
-
-    /// Like [`Self::check_databases`], for the file that `outboxd token` writes.
-    pub(in crate::cli) fn check_token_file(&self) -> Result<(), CliError> {
-        self.check_path("http.tokens", Access::WRITE_OK, |config| config.http.tokens.clone())
-    }
-
-    fn check_path(
-        &self,
-        key: &str,
-        needed: Access,
-        path_in: impl Fn(&Config) -> Option<PathBuf>,
-    ) -> Result<(), CliError> {
-        // Root has put the default file in its place, whoever owns it.
-        let default = self.unit.default_config();
-        let is_elsewhere = self.has_foreign_config && self.config != default;
-        let Some(foreign) = self.foreign_environment.as_ref().or(is_elsewhere.then_some(&self.config)) else {
-            return Ok(());
-        };
-        let Some(path) = config::preview(&self.options()).and_then(|config| path_in(&config)) else { return Ok(()) };
-        let in_default = config::preview(&LoadOptions { path: Some(default.clone()), ..LoadOptions::default() });
-        if in_default.and_then(|config| path_in(&config)).as_ref() == Some(&path) {
-            return Ok(());
-        }
-        let is_permitted = || match path.try_exists() {
-            Ok(false) if needed == Access::READ_OK || self.unit.is_directory_provided(&path) => true,
-            Ok(false) => !path.is_symlink() && access(parent_dir(&path), Access::WRITE_OK).is_ok(),
-            Ok(true) | Err(_) => access(&path, needed).is_ok(),
-        };
-        let identity = self.identity.clone().unwrap_or_else(Identity::nobody);
-        if identity.run(is_permitted).unwrap_or(false) {
-            return Ok(());
-        }
-        let message = format!(
-            "another user can write {}, so {} is used only if the service's user {} has access to it; nothing was changed",
-            foreign.display(),
-            path.display(),
-            identity.user_name()
-        );
-        let flag = if key == "database.path" { "pass it with --database, " } else { "" };
-        let fix = format!(
-            "if that path is right, {flag}set {key} to it in {}, or give that user access and run the command as root",
-            default.display()
-        );
-        Err(CliError::config(message).fix(fix))
-    }
-
-    /// Fails if the unit is running, but its daemon is not that of `context`. A daemon that is about to follow a moved
-    /// symbolic link gets the time `patience` to exit.
-    pub(in crate::cli) fn check_daemon(&self, context: &Context, patience: Duration) -> Result<(), CliError> {
-        let is_served = || context.has_daemon() || lock_file::has_relay(context.database());
-        let deadline = Instant::now() + patience;
-        // The daemon may start between the first two questions.
-        while !is_served() && systemd::is_active(&self.unit) && !is_served() {
-            if Instant::now() >= deadline {
-                let database = context.database().display();
-                let message = format!("{} is running, but does not serve {database}", self.unit);
-                return Err(CliError::config(message).fix(format!(
-                    "name the database with --database; if its path has changed, run `systemctl daemon-reload` and \
-                     `systemctl restart {0}`; `systemctl cat {0}` shows what else can set the path",
-                    self.name()
-                )));
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
     }
 }
 

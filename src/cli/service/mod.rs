@@ -17,6 +17,7 @@ mod account;
 mod configuration;
 mod earlier_outbox;
 mod files;
+mod guards;
 mod identity;
 mod install;
 mod lookup;

@@ -148,6 +148,12 @@ impl UnitSettings {
         Environment { variables, foreign_file }
     }
 
+    /// Returns whether `ExecStart=` has an `OUTBOXD_` variable.
+    pub(super) fn is_in_command(&self, name: &str) -> bool {
+        let is_reference = |word: &String| *word == format!("${name}") || word.contains(&format!("${{{name}}}"));
+        name.starts_with("OUTBOXD_") && self.command.iter().any(is_reference)
+    }
+
     /// Returns the arguments in `ExecStart=`, unless that starts another program, such as a script.
     pub(super) fn arguments(&self, variables: &Variables) -> Option<Vec<String>> {
         let (first, arguments) = self.command.split_first()?;

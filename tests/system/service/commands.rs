@@ -47,12 +47,13 @@ fn each_way_to_set_the_database_in_a_unit_reaches_the_commands() {
     for settings in [
         &format!("Environment=\"OUTBOXD_DATABASE_PATH={LIVE}\""),
         "Environment=OUTBOXD_DATABASE_PATH=/none.db\nEnvironmentFile=-/etc/default/%p*",
-        "WorkingDirectory=/srv/shop/data\nEnvironment=A=live.db\nExecStart=\n\
-         ExecStart=outboxd run --config %E/outboxd/config.toml \\\n --database ${A}",
+        "WorkingDirectory=/srv/shop/data\nEnvironment=OUTBOXD_FILE=live.db\nExecStart=\n\
+         ExecStart=outboxd run --config %E/outboxd/config.toml \\\n --database ${OUTBOXD_FILE}",
         "Environment=OUTBOXD_CONFIG=/srv/other.toml",
         "ExecStart=\nExecStart=outboxd --config /srv/other.toml run",
     ] {
         host.restart_with(settings);
+        assert!(host.admin("sudo outboxd config check").ends_with(": ok\n"), "{settings}");
         // The second reload runs inside the unit.
         host.admin("sudo outboxd reload; sudo systemctl reload outboxd");
         assert_eq!(host.backed_up_marker(""), "live", "{settings}");
@@ -124,7 +125,9 @@ fn table_is_rebuilt_with_a_credential_or_the_dry_run_fails() {
     host.admin("sudo outboxd verify");
     assert_contains(&host.admin_exits(78, &format!("{replay} --dry-run")), &["OUTBOXD_NATS_PASSWORD_FILE"]);
     let with_copy = replay.replace("sudo", "sudo OUTBOXD_NATS_PASSWORD_FILE=/etc/outboxd/password");
-    host.admin(&format!("{with_copy} --dry-run"));
+    host.admin(&format!("{with_copy} --dry-run; sudo systemctl stop outboxd"));
+    assert_contains(&host.admin_exits(78, replay), &["OUTBOXD_NATS_PASSWORD_FILE"]);
+    host.admin(&with_copy);
 }
 
 #[test]
@@ -167,6 +170,8 @@ fn advice_names_the_instance_and_checks_its_user() {
     let config = "--config /etc/outboxd/blog.toml";
     host.admin(&format!("sudo outboxd db init {BLOG}; sudo outboxd service install {config} --database {BLOG}"));
     host.admin(&format!("sudo outboxd db backup /var/backups/b.db {config}"));
+    assert_contains(&host.admin(&format!("sudo outboxd config check --database {BLOG}")), &["blog.toml: ok"]);
+    assert_contains(&host.admin("sudo outboxd config check --database /srv/other.db"), &["config.toml: ok"]);
     host.sh("echo typo = 1 >> /etc/outboxd/blog.toml; ! systemctl reload outboxd@blog; sed -i /typo/d /etc/outboxd/blog.toml");
     await_containing("`systemctl restart outboxd@blog`", s(60), || {
         host.try_admin(&format!("sudo outboxd status {config}")).1
@@ -198,6 +203,8 @@ fn applications_user_keeps_its_backups_and_deploys_but_gets_no_configuration() {
     host.sh("systemctl stop outboxd");
     host.admin(&as_shop("maintenance -- true"));
     host.admin_exits(78, &as_shop("capture add orders"));
+    host.admin("sudo outboxd capture add orders");
+    assert!(!host.admin_exits(78, &as_shop("capture backfill orders")).contains("outboxd:  ("));
 }
 
 #[test]
