@@ -94,6 +94,9 @@ pub(super) fn resolve(own: LoadOptions, command: &Command) -> Result<(LoadOption
         Err(_) if effect == Effect::Settings => (own, None),
         found => found?,
     };
+    if let Some(service) = service.as_ref().filter(|_| load.named_file().is_none()) {
+        service.check_config_file()?;
+    }
     if let Some(service) = service.as_ref().filter(|_| effect != Effect::Settings) {
         service.check_databases(names_database)?;
         if matches!(command, Command::Token { .. }) {

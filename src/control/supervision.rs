@@ -16,11 +16,11 @@ impl Supervision {
         Self { unit: pid.and_then(platform::service_of).map(|name| shell::quote(&name)) }
     }
 
-    /// Returns an instruction. `verb` is a command of `systemctl`, such as `stop`.
-    pub(crate) fn instruction(&self, verb: &str) -> String {
+    /// Returns an instruction. `action` is a subcommand of `systemctl`, such as `stop`.
+    pub(crate) fn instruction(&self, action: &str) -> String {
         match &self.unit {
-            Some(unit) => format!("run `systemctl {verb} {unit}`"),
-            None => format!("{verb} the daemon"),
+            Some(unit) => format!("run `systemctl {action} {unit}`"),
+            None => format!("{action} the daemon"),
         }
     }
 

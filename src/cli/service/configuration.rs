@@ -22,6 +22,9 @@ pub(super) struct ServiceConfig {
 impl ServiceConfig {
     /// Returns the service's configuration, or a draft if `--database` is given and the service has none of its own.
     pub(super) fn choose(load: &LoadOptions, service: &Service) -> Result<Self, CliError> {
+        if load.named_file().is_none() {
+            service.check_config_file()?;
+        }
         service.check_databases(load.database.is_some())?;
         let text = files::read(&service.config)?;
         let has_default_file = service.config == service.unit.default_config();

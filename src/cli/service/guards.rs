@@ -3,7 +3,7 @@
 //! Some settings cannot be known: an environment file that is closed to this user, a script in `ExecStart=`, or a drop-in
 //! that was edited after the start. Others are known, but are the word of a user with fewer rights than the caller.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{Access, access};
@@ -20,6 +20,14 @@ use outboxd_store::sqlite::lock_file;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Service {
+    /// Fails if another user's environment file names a configuration file that the service could not read. Its errors
+    /// would quote the file.
+    pub(in crate::cli) fn check_config_file(&self) -> Result<(), CliError> {
+        let is_redirected = self.config != self.unit.default_config();
+        let Some(foreign) = self.foreign_environment.as_ref().filter(|_| is_redirected) else { return Ok(()) };
+        self.check_access(foreign, &self.config, Access::READ_OK, "pass it with --config")
+    }
+
     /// Fails if another user's file leads the command to a database or a socket that the service could not use itself.
     /// `is_database_confirmed` means that the caller has named the database too.
     pub(in crate::cli) fn check_databases(&self, is_database_confirmed: bool) -> Result<(), CliError> {
@@ -56,10 +64,16 @@ impl Service {
         if in_default.and_then(|config| path_in(&config)).as_ref() == Some(&path) {
             return Ok(());
         }
+        let flag = if key == "database.path" { "pass it with --database, " } else { "" };
+        self.check_access(foreign, &path, needed, &format!("{flag}set {key} to it in {}", default.display()))
+    }
+
+    /// `foreign` is the file that may have named `path`, and `confirmation` is how the caller can name it instead.
+    fn check_access(&self, foreign: &Path, path: &Path, needed: Access, confirmation: &str) -> Result<(), CliError> {
         let is_permitted = || match path.try_exists() {
-            Ok(false) if needed == Access::READ_OK || self.unit.is_directory_provided(&path) => true,
-            Ok(false) => !path.is_symlink() && access(parent_dir(&path), Access::WRITE_OK).is_ok(),
-            Ok(true) | Err(_) => access(&path, needed).is_ok(),
+            Ok(false) if needed == Access::READ_OK || self.unit.is_directory_provided(path) => true,
+            Ok(false) => !path.is_symlink() && access(parent_dir(path), Access::WRITE_OK).is_ok(),
+            Ok(true) | Err(_) => access(path, needed).is_ok(),
         };
         let identity = self.identity.clone().unwrap_or_else(Identity::nobody);
         if identity.run(is_permitted).unwrap_or(false) {
@@ -71,11 +85,8 @@ impl Service {
             path.display(),
             identity.user_name()
         );
-        let flag = if key == "database.path" { "pass it with --database, " } else { "" };
-        let fix = format!(
-            "if that path is right, {flag}set {key} to it in {}, or give that user access and run the command as root",
-            default.display()
-        );
+        let fix =
+            format!("if that path is right, {confirmation}, or give that user access and run the command as root");
         Err(CliError::config(message).fix(fix))
     }
 

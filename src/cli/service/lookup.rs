@@ -2,8 +2,7 @@
 //!
 //! A command works on a service if it reads the same configuration file and arrives at the same database. It then
 //! [inherits](Inherited) the unit's variables, the flags in `ExecStart=` and the [credentials](super::secrets). Without
-//! `--config`, a command reads the file of the service whose database it names, or else that of
-//! `outboxd.service`.
+//! `--config`, a command reads the file of the service whose database it names, or else that of `outboxd.service`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -50,17 +49,16 @@ pub(in crate::cli) fn find(
     }
     let followed = with_main_config(load);
     let command = LoadOptions { database: database.map(Into::into).or(load.database.clone()), ..followed.clone() };
+    if let Some(service) = find_by_database(&command) {
+        let options = LoadOptions { path: Some(service.config.clone()), ..service.inherited_by(&followed) };
+        return Ok((options, Some(service)));
+    }
     let mut services = command.file().map(|file| Service::reading(&file, load)).unwrap_or_default();
     services.retain(|service| service.unit.has_files() && service.is_addressed_by(&command));
     match services.as_slice() {
         // The search path then only decides whether a suggested command needs `--config`.
         [] if load.named_file().is_some() => Ok((followed, None)),
-        [] => Ok(match find_by_database(&command) {
-            Some(service) => {
-                (LoadOptions { path: Some(service.config.clone()), ..service.inherited_by(load) }, Some(service))
-            }
-            None => (load.clone(), None),
-        }),
+        [] => Ok((load.clone(), None)),
         [first, second, ..] if first.rank() == second.rank() && first.database() != second.database() => {
             let message = format!("{} and {} both read {}", first.unit, second.unit, first.config.display());
             Err(CliError::usage(message).fix("name the database of one of them with --database"))
@@ -69,17 +67,21 @@ pub(in crate::cli) fn find(
     }
 }
 
-/// Finds an instance by its database. The command would otherwise use the server and the stream of `outboxd.service`.
+/// Finds a service by its database. For an instance, the command would otherwise use the stream of `outboxd.service`.
 fn find_by_database(command: &LoadOptions) -> Option<Service> {
-    let has_own_file = command.file().is_some_and(|file| file.is_relative());
+    let has_own_file = command.named_file().is_some() || command.file().is_some_and(|file| file.is_relative());
     if !command.names_database() || has_own_file {
         return None;
     }
-    let mut services = Unit::set_up().into_iter().map(|unit| Service::read(unit, command));
+    // A service that was removed may have left its files behind.
+    let enabled = Unit::enabled();
+    let others = &Unit::set_up() - &enabled;
+    let mut services = enabled.into_iter().chain(others).map(|unit| Service::read(unit, command));
     services.find(|service| {
         let with_its_file = LoadOptions { path: Some(service.config.clone()), ..command.clone() };
         // Another user's file must not claim a database that is closed to the service.
-        service.is_addressed_by(&with_its_file) && service.check_databases(false).is_ok()
+        let is_credible = || service.check_config_file().is_ok() && service.check_databases(false).is_ok();
+        service.is_addressed_by(&with_its_file) && is_credible()
     })
 }
 

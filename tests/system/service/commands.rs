@@ -156,6 +156,7 @@ fn root_opens_nothing_on_the_word_of_the_applications_user() {
     for (variable, command) in [
         (format!("OUTBOXD_DATABASE_PATH={BLOG}"), "db backup /home/shop/blog.db"),
         ("OUTBOXD_DATABASE_PATH=/etc/new.db".into(), "db init"),
+        ("OUTBOXD_CONFIG=/root/password".into(), "config check"),
         ("OUTBOXD_HTTP_TOKENS=/etc/new.db".into(), "token a read"),
     ] {
         set(&variable);

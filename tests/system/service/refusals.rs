@@ -119,6 +119,26 @@ fn draft_must_continue_the_stream_the_subjects_and_the_source() {
 }
 
 #[test]
+fn draft_must_continue_the_subjects_of_tenants() {
+    let host = Host::boot_with_sudo();
+    host.start_nats();
+    let database = "--database '/srv/shop/data/{tenant}.db'";
+    host.sh(&format!("outboxd db init {database} --tenant app"));
+    let install_after = |variables: &str| {
+        let run = format!("env {variables} outboxd run {database}");
+        host.sh(&format!("systemd-run --unit trial --uid shop --property Type=notify {run}"));
+        host.assert_delivers("shop", SHOP);
+        host.sh("systemctl stop trial");
+        host.try_admin(&format!("sudo outboxd service install {database} --dry-run"))
+    };
+    let (code, output) = install_after("");
+    assert_eq!(code, Some(0), "{output}");
+    let (code, output) = install_after("'OUTBOXD_RELAY_SUBJECT=events.{tenant}.all'");
+    assert_eq!(code, Some(78), "{output}");
+    assert_contains(&output, &["relay.subject = \"events.app.all\""]);
+}
+
+#[test]
 fn draft_needs_an_absolute_path() {
     let host = Host::boot_with_sudo();
     host.sh(&format!("outboxd db init {SHOP}; chmod 0755 /srv/shop/data; ln -s data /srv/shop/current"));
