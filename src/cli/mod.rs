@@ -106,13 +106,6 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> Exit {
     })
 }
 
-/// Returns what the arguments of `outboxd run` say about the configuration, or `None` for any other arguments.
-fn daemon_flags(arguments: Vec<String>) -> Option<LoadOptions> {
-    let cli = Cli::try_parse_from(["outboxd".to_owned()].into_iter().chain(arguments)).ok()?;
-    let Command::Run(args) = cli.command else { return None };
-    Some(args.add_to(LoadOptions { path: cli.config, database: cli.database, ..LoadOptions::default() }))
-}
-
 /// Returns whether a command without a daemon sends to the configured stream or webhooks, or deletes from them.
 fn changes_destinations(command: &Command) -> bool {
     matches!(

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::ValueHint;
 use clap::builder::NonEmptyStringValueParser;
+use clap::{Parser, ValueHint};
 
 use crate::cli::args::parse_duration;
 use crate::cli::{CliError, Exit, context};
@@ -62,6 +62,29 @@ impl RunArgs {
             ..load
         }
     }
+}
+
+/// The command line of a daemon. It is parsed for each unit, for which the whole [`Cli`](super::Cli) is too slow.
+#[derive(Parser)]
+struct DaemonLine {
+    #[arg(long, global = true)]
+    config: Option<PathBuf>,
+    #[arg(long, global = true)]
+    database: Option<PathBuf>,
+    #[command(subcommand)]
+    command: DaemonCommand,
+}
+
+#[derive(clap::Subcommand)]
+enum DaemonCommand {
+    Run(RunArgs),
+}
+
+/// Returns what the arguments of `outboxd run` say about the configuration, or `None` for any other arguments.
+pub(super) fn daemon_flags(arguments: Vec<String>) -> Option<LoadOptions> {
+    let line = DaemonLine::try_parse_from(["outboxd".to_owned()].into_iter().chain(arguments)).ok()?;
+    let DaemonCommand::Run(args) = line.command;
+    Some(args.add_to(LoadOptions { path: line.config, database: line.database, ..LoadOptions::default() }))
 }
 
 /// Loads the configuration, initializes logging and runs the daemon until it exits.

@@ -49,6 +49,6 @@ fn other_users(application: &Path) -> BTreeSet<u32> {
 
 /// Looks in a thread that becomes the user, so that root opens no file that the user has named.
 fn find_as(uid: u32, find: impl FnOnce() -> Option<PathBuf> + Send) -> Result<Option<PathBuf>, CliError> {
-    let Some(user) = Identity::of(&SystemAccounts, uid, "", &[]) else { return Ok(None) };
+    let Some(user) = Identity::of(uid, "", &[]) else { return Ok(None) };
     user.run(find).map_err(|error| CliError::failure(error.to_string()))
 }

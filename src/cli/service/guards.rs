@@ -75,7 +75,7 @@ impl Service {
             Ok(false) => !path.is_symlink() && access(parent_dir(path), Access::WRITE_OK).is_ok(),
             Ok(true) | Err(_) => access(path, needed).is_ok(),
         };
-        let identity = self.identity.clone().unwrap_or_else(Identity::nobody);
+        let identity = self.identity().unwrap_or_else(Identity::nobody);
         if identity.run(is_permitted).unwrap_or(false) {
             return Ok(());
         }

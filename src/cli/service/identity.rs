@@ -26,7 +26,8 @@ pub(super) struct Identity {
 impl Identity {
     /// Returns what systemd gives a user with `Group=` and `SupplementaryGroups=`. Without `Group=`, that is the user's
     /// primary group, and `None` if the user has no account.
-    pub(super) fn of(accounts: &impl Accounts, uid: u32, group: &str, supplementary: &[String]) -> Option<Self> {
+    pub(super) fn of(uid: u32, group: &str, supplementary: &[String]) -> Option<Self> {
+        let accounts = SystemAccounts;
         let gid = if group.is_empty() { accounts.primary_group(uid)? } else { accounts.gid(group).unwrap_or(NOBODY) };
         let mut groups = accounts.group_list(uid, gid);
         groups.extend(supplementary.iter().filter_map(|group| accounts.gid(group)));
@@ -88,10 +89,10 @@ mod tests {
 
     #[test]
     fn user_without_a_group_setting_has_its_primary_group() {
-        let groups = |group: &str| Identity::of(&SystemAccounts, 0, group, &["7".into(), "no such group".into()]);
+        let groups = |group: &str| Identity::of(0, group, &["7".into(), "no such group".into()]);
         let primary = groups("").unwrap();
         assert!(primary.gid == 0 && primary.groups.contains(&0) && primary.groups.contains(&7), "{primary:?}");
         assert_eq!(groups("5").unwrap().gid, 5);
-        assert_eq!(Identity::of(&SystemAccounts, 4_000_000_001, "", &[]), None);
+        assert_eq!(Identity::of(4_000_000_001, "", &[]), None);
     }
 }

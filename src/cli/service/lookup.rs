@@ -13,10 +13,9 @@ use super::secrets::{Restriction, ServiceSecrets};
 use super::settings::{Environment, UnitSettings};
 use super::systemd;
 use super::unit::Unit;
-use crate::cli::{self, CliError};
+use crate::cli::{CliError, run};
 use crate::config::{self, Inherited, LoadOptions};
 use crate::platform::Credentials;
-use outboxd_store::sqlite::accounts::SystemAccounts;
 use outboxd_store::suggestion::{Target, shell};
 
 /// A unit, with the inputs of its daemon.
@@ -25,8 +24,7 @@ pub(in crate::cli) struct Service {
     pub(super) unit: Unit,
     /// The configuration file that the daemon reads.
     pub(super) config: PathBuf,
-    /// `None` if the unit's user does not exist.
-    pub(super) identity: Option<Identity>,
+    settings: Arc<UnitSettings>,
     /// An environment file that another user can write, unless the service has all rights of the caller.
     pub(super) foreign_environment: Option<PathBuf>,
     /// The same for the configuration file.
@@ -105,26 +103,26 @@ impl Service {
     fn read(unit: Unit, command: &LoadOptions) -> Self {
         let settings = UnitSettings::read(&unit);
         let Environment { mut variables, foreign_file } = settings.environment();
-        let flags = settings.arguments(&variables).and_then(cli::daemon_flags).unwrap_or_default();
+        let flags = settings.arguments(&variables).and_then(run::daemon_flags).unwrap_or_default();
         // A variable such as `OUTBOXD_OPTS` has had its effect, and is no misspelled key.
         variables.retain(|name, _| config::is_known_variable(name) || !settings.is_in_command(name));
         let options = LoadOptions { environment: Vec::from_iter(variables), ..flags };
         let directory = settings.directory();
         let config = options.named_file().map_or_else(|| unit.default_config(), |(_, path)| directory.join(path));
 
-        let identity = settings.identity(&SystemAccounts);
-        let has_all_rights = identity.as_ref().is_some_and(|identity| [0, identity::own_uid()].contains(&identity.uid));
+        let has_all_rights = settings.uid().is_some_and(|uid| [0, identity::own_uid()].contains(&uid));
         let foreign_environment = foreign_file.filter(|_| !has_all_rights);
         let has_foreign_config = !has_all_rights && config.is_file() && identity::is_writable_by_others(&config);
         let restriction = (foreign_environment.is_some() || has_foreign_config).then(|| {
             let own_paths = command.environment.iter().filter(|(name, _)| name.starts_with("OUTBOXD_"));
             let own_paths = own_paths.filter_map(|(_, value)| std::path::absolute(value).ok());
-            Restriction::new(identity.clone().unwrap_or_else(Identity::nobody), own_paths.collect())
+            Restriction::new(settings.identity().unwrap_or_else(Identity::nobody), own_paths.collect())
         });
         let credential_directory = unit.credential_directory();
-        let files = Box::new(ServiceSecrets { credential_directory, credentials: settings.credentials, restriction });
+        let credentials = settings.credentials.clone();
+        let files = Box::new(ServiceSecrets { credential_directory, credentials, restriction });
         let inherited = Arc::new(Inherited { service: unit.to_string(), options, directory, files });
-        Self { unit, config, identity, foreign_environment, has_foreign_config, inherited }
+        Self { unit, config, settings: settings.into(), foreign_environment, has_foreign_config, inherited }
     }
 
     /// Returns the services that read a configuration file, the most likely one first.
@@ -189,9 +187,14 @@ impl Service {
         shell::quote(&self.unit.short_name())
     }
 
+    /// Returns `None` if the unit's user does not exist. Listing a user's groups is slow, and rarely needed.
+    pub(super) fn identity(&self) -> Option<Identity> {
+        self.settings.identity()
+    }
+
     /// Returns the daemon's user and groups, unless the user does not exist.
     pub(in crate::cli) fn credentials(&self) -> Option<Credentials> {
-        self.identity.clone().map(|Identity { uid, groups, .. }| Credentials { uid, groups })
+        self.identity().map(|Identity { uid, groups, .. }| Credentials { uid, groups })
     }
 }
 

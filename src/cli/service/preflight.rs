@@ -23,7 +23,6 @@ use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use crate::control::status::Status;
 use outboxd_capture::external::reader;
-use outboxd_store::sqlite::accounts::SystemAccounts;
 use outboxd_store::sqlite::connection::{parent_dir, sidecar};
 use outboxd_store::sqlite::{lock_file, permissions};
 use outboxd_store::suggestion::Target;
@@ -61,7 +60,7 @@ impl Preflight<'_> {
         }
         let ServiceAccount { group, supplementary_groups, .. } = self.account;
         let uid = self.account.uid().unwrap_or(NOBODY);
-        let identity = Identity::of(&SystemAccounts, uid, group, supplementary_groups).unwrap_or_else(Identity::nobody);
+        let identity = Identity::of(uid, group, supplementary_groups).unwrap_or_else(Identity::nobody);
         let target = Target::current();
         identity.run(|| target.enter(|| self.check())).map_err(|error| CliError::failure(error.to_string()))?
     }

@@ -112,13 +112,16 @@ impl UnitSettings {
     }
 
     /// Returns `None` if the user does not exist.
-    pub(super) fn identity(&self, accounts: &impl Accounts) -> Option<Identity> {
-        let user = if self.user.is_empty() { "0" } else { &self.user };
-        Identity::of(accounts, accounts.uid(user)?, &self.group, &self.supplementary_groups)
+    pub(super) fn uid(&self) -> Option<u32> {
+        if self.user.is_empty() { Some(0) } else { SystemAccounts.uid(&self.user) }
+    }
+
+    pub(super) fn identity(&self) -> Option<Identity> {
+        Identity::of(self.uid()?, &self.group, &self.supplementary_groups)
     }
 
     fn home(&self) -> Option<PathBuf> {
-        SystemAccounts.home(SystemAccounts.uid(&self.user).unwrap_or_default())
+        SystemAccounts.home(self.uid()?)
     }
 
     pub(super) fn directory(&self) -> PathBuf {
