@@ -68,7 +68,7 @@ fn effect(command: &Command) -> Effect {
     }
 }
 
-/// Returns the argument that stands for `--database`.
+/// Returns the argument that replaces `--database`.
 fn database_argument(command: &Command) -> Option<&Path> {
     match command {
         Command::Db(DbCommand::Init { file, .. } | DbCommand::Migrate { file, .. }) => file.as_deref(),

@@ -91,10 +91,10 @@ impl Service {
     }
 
     /// Fails if the unit is running, but its daemon is not that of `context`. A daemon that is about to follow a moved
-    /// symbolic link gets the time `patience` to exit.
-    pub(in crate::cli) fn check_daemon(&self, context: &Context, patience: Duration) -> Result<(), CliError> {
+    /// symbolic link may take `timeout` to exit.
+    pub(in crate::cli) fn check_daemon(&self, context: &Context, timeout: Duration) -> Result<(), CliError> {
         let is_served = || context.has_daemon() || lock_file::has_relay(context.database());
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         // The daemon may start between the first two questions.
         while !is_served() && systemd::is_active(&self.unit) && !is_served() {
             if Instant::now() >= deadline {

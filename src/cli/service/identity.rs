@@ -11,7 +11,7 @@ use crate::daemon::ResolvedPath;
 use crate::platform;
 use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
 
-/// Stands for a user or a group that does not exist yet. Like those, it owns nothing.
+/// Replaces a user or a group that does not exist yet. Like those, it owns nothing.
 pub(super) const NOBODY: u32 = 65_534;
 
 /// The user and the groups of a process.

@@ -34,10 +34,10 @@ pub(in crate::cli) struct Service {
 
 /// Returns the options of a command on a service together with that service, or else `load` as it is.
 ///
-/// `database` is an argument of the command that stands for `--database`.
+/// `database` is an argument of the command that replaces `--database`.
 ///
 /// # Errors
-/// Fails if nothing tells which of two services the command means.
+/// Fails if the command could mean either of two services.
 pub(in crate::cli) fn find(
     load: &LoadOptions,
     database: Option<&Path>,
