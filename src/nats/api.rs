@@ -2,15 +2,18 @@
 //!
 //! Responses are deserialized into our own minimal types, so fields and values added by later server versions do not
 //! break them. Requests about the durable consumer are in `consume::durable`. [`waiting`] decides how long a request
-//! waits, and [`read_window`] how many stored messages are requested at a time.
+//! waits, [`mod@recovery`] what follows an error, and [`read_window`] how many stored messages are requested at a time.
 
 mod error;
 mod read_window;
+mod recovery;
+mod shared_request;
+mod stream_info;
 mod waiting;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_nats::{Client, ServerInfo};
 use base64::Engine as _;
@@ -21,16 +24,19 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use crate::limits;
-use crate::nats::connect::PermissionErrors;
+use crate::nats::connect::{ClientEvents, LinkMonitor, PermissionErrors};
+use crate::nats::timers::LATE_RESPONSE;
 pub(super) use error::{RequestError, none_if_missing};
-use outboxd_event::jetstream::error_codes::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
+use outboxd_event::jetstream::error_codes::{ApiError, NO_MESSAGE_FOUND};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::types::{Gaps, StoreState};
 use outboxd_inbox::consumer::raw_headers;
 pub(super) use read_window::Measurement;
 use read_window::ReadWindow;
-use waiting::LatestProbe;
-pub(super) use waiting::{MAX_LOSSES, RequestKind, SILENCE_TIMEOUT};
+pub(super) use recovery::{CONSUMER_CREATE, Level, MAX_LOSSES, Recovery, recovery};
+use shared_request::SharedRequest;
+use stream_info::InfoResponse;
+pub(super) use waiting::RequestKind;
 
 /// The API subject prefix if no domain is configured.
 const DEFAULT_PREFIX: &str = "$JS.API";
@@ -38,14 +44,12 @@ const DEFAULT_PREFIX: &str = "$JS.API";
 const MSG_GET: &str = "STREAM.MSG.GET";
 const INFO: &str = "STREAM.INFO";
 
-/// How long the leader's response may follow that of another replica.
-const LEADER_WAIT: Duration = Duration::from_millis(500);
-
 /// A client for the JetStream API of one domain, bound to one stream.
 #[derive(Clone)]
 pub(super) struct Api {
     pub(super) client: Client,
     pub(super) denials: PermissionErrors,
+    pub(super) link: LinkMonitor,
     pub(super) prefix: String,
     /// Name of the stream.
     pub(super) stream: String,
@@ -53,34 +57,36 @@ pub(super) struct Api {
     pub(super) domain: String,
     /// Shared by all reads of stored messages, also on a second connection.
     pub(super) reads: Arc<ReadWindow>,
-    probe: Arc<LatestProbe>,
+    info: Arc<SharedRequest<InfoResponse>>,
 }
 
 impl Api {
     /// Creates a client. An empty `domain` selects the domain of the connected server.
-    pub(super) fn new(client: Client, denials: PermissionErrors, domain: &str, stream: &str) -> Self {
+    pub(super) fn new(client: Client, events: &ClientEvents, domain: &str, stream: &str) -> Self {
         let prefix = if domain.is_empty() { DEFAULT_PREFIX.to_owned() } else { format!("$JS.{domain}.API") };
         let domain =
             if domain.is_empty() { client.server_info().domain.unwrap_or_default() } else { domain.to_owned() };
         Self {
             client,
-            denials,
+            denials: events.permission_errors.clone(),
+            link: events.link.clone(),
             prefix,
             stream: stream.to_owned(),
             domain,
             reads: Arc::default(),
-            probe: Arc::default(),
+            info: Arc::new(SharedRequest::new(events.handshake / 2)),
         }
     }
 
     /// Returns a client for another stream in the same domain.
     pub(super) fn for_stream(&self, name: &str) -> Self {
-        Self { stream: name.to_owned(), probe: Arc::default(), ..self.clone() }
+        Self { stream: name.to_owned(), info: Arc::new(SharedRequest::new(LATE_RESPONSE)), ..self.clone() }
     }
 
     /// Returns a client for the same stream that uses another connection.
-    pub(super) fn with_client(&self, client: Client, denials: PermissionErrors) -> Self {
-        Self { client, denials, probe: Arc::default(), ..self.clone() }
+    pub(super) fn with_client(&self, client: Client, events: &ClientEvents) -> Self {
+        let Self { prefix, domain, reads, .. } = self.clone();
+        Self { prefix, domain, reads, ..Self::new(client, events, "", &self.stream) }
     }
 
     /// Returns `{prefix}.{operation}.{stream}`.
@@ -133,29 +139,6 @@ impl Api {
             ),
         };
         RequestError::NoResponders { what, why }
-    }
-
-    /// Requests `STREAM.INFO` from the stream's leader.
-    pub(super) async fn stream_info(&self) -> Result<StreamInfo, RequestError> {
-        let info = self.any_stream_info().await?;
-        if info.is_from_leader() { Ok(info) } else { Err(RequestError::NoLeader) }
-    }
-
-    /// Like [`Self::stream_info`], but returns `None` if the stream does not exist.
-    pub(super) async fn find_stream(&self) -> Result<Option<StreamInfo>, RequestError> {
-        none_if_missing(STREAM_NOT_FOUND, self.stream_info().await)
-    }
-
-    /// Like [`Self::stream_info`], but returns a follower's response if the leader gives none. Its state proves nothing.
-    pub(super) async fn any_stream_info(&self) -> Result<StreamInfo, RequestError> {
-        let began = Instant::now();
-        let response = self.send_info().await?;
-        let first: StreamInfo = decode_small(INFO, &response.payload)?;
-        if first.is_from_leader() {
-            return Ok(first);
-        }
-        // A replica that has just joined responds beside the leader, and may be faster every time.
-        Ok(self.leader_info_within(began.elapsed() + LEADER_WAIT).await.unwrap_or(first))
     }
 
     /// Checks that another stream exists and responds. The request is refused if only our own stream responds.
@@ -363,11 +346,18 @@ pub(super) struct StreamConfig {
     pub(super) allow_atomic: bool,
     pub(super) allow_rollup_hdrs: bool,
     pub(super) allow_msg_counter: bool,
-    pub(super) republish: Option<serde_json::Value>,
-    pub(super) mirror: Option<serde_json::Value>,
-    pub(super) sources: Option<serde_json::Value>,
-    pub(super) subject_transform: Option<serde_json::Value>,
+    pub(super) republish: Option<Republish>,
+    // Only the presence of these matters. A tree of their JSON would take a hundred times its size.
+    pub(super) mirror: Option<IgnoredAny>,
+    pub(super) sources: Option<IgnoredAny>,
+    pub(super) subject_transform: Option<IgnoredAny>,
     pub(super) metadata: HashMap<String, String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub(super) struct Republish {
+    pub(super) dest: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]

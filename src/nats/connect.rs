@@ -8,7 +8,9 @@
 //!
 //! Secrets never appear in errors or log messages.
 
+mod activity;
 mod client_thread;
+mod monitor;
 pub(super) mod probe;
 mod secrets;
 mod tls;
@@ -27,14 +29,13 @@ use tokio_util::sync::CancellationToken;
 use crate::config::Nats;
 use crate::limits;
 use crate::nats::permissions::{self, PermissionError};
+use crate::nats::timers::{CONNECT_TIMEOUT, DNS_TIMEOUT};
 use crate::platform::PrivateCopy;
+pub(super) use monitor::LinkMonitor;
 pub(super) use secrets::Secrets;
 
-/// Timeout for one address, covering TCP, TLS, INFO and the reply to CONNECT.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Timeout for name resolution. The system resolver retries after 5 s and may keep trying for minutes.
-const DNS_TIMEOUT: Duration = Duration::from_secs(6);
+/// A delay that never ends.
+const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// Capacity of the channel that broadcasts permission errors to pending requests.
 const DENIAL_CAPACITY: usize = 64;
@@ -66,8 +67,9 @@ fn dial_error(reason: String) -> DialError {
 pub(super) struct ClientEvents {
     pub(super) receiver: mpsc::UnboundedReceiver<Event>,
     pub(super) permission_errors: PermissionErrors,
+    pub(super) link: LinkMonitor,
     /// How long it took to connect, which is at least two round trips.
-    handshake: Duration,
+    pub(super) handshake: Duration,
     /// Cancelled when the connection is lost or closed.
     ended: CancellationToken,
 }
@@ -172,7 +174,7 @@ async fn dial_with_options(
             let permission_errors = PermissionErrors::new();
             let connected = Arc::new(AtomicBool::new(false));
             let ended = CancellationToken::new();
-            let options = customize(base_options(nats, name, sink, permission_errors.clone()));
+            let options = customize(base_options(nats, name, sink.clone(), permission_errors.clone()));
             let options = without_reconnects(options, connected.clone(), ended.clone());
             let mut copies = Vec::new();
             let mut options = with_tls(with_auth(options, nats, secrets, candidate)?, nats, secrets, &mut copies)?;
@@ -185,7 +187,8 @@ async fn dial_with_options(
                     // Nothing can run between the connect and this store, so the first reconnect attempt sees it.
                     connected.store(true, Ordering::SeqCst);
                     let handshake = started.elapsed();
-                    return Ok((client, ClientEvents { receiver: errors, permission_errors, handshake, ended }));
+                    let link = LinkMonitor::start(&client, nats.ping_interval, sink, ended.clone());
+                    return Ok((client, ClientEvents { receiver: errors, permission_errors, link, handshake, ended }));
                 }
                 Err(error) => error,
             };
@@ -248,7 +251,8 @@ fn base_options(
     ConnectOptions::new()
         .name(name)
         .connection_timeout(CONNECT_TIMEOUT)
-        .ping_interval(nats.ping_interval)
+        // `LinkMonitor` pings instead.
+        .ping_interval(NEVER)
         .client_capacity(CLIENT_CAPACITY)
         // Only a reconnect would use them.
         .ignore_discovered_servers()
@@ -271,7 +275,6 @@ fn base_options(
 /// Makes a client try the next address immediately while it connects, and never once `connected` is set. Cancels `ended`
 /// when the client has lost its connection, or has dropped its options because it was closed.
 fn without_reconnects(options: ConnectOptions, connected: Arc<AtomicBool>, ended: CancellationToken) -> ConnectOptions {
-    const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
     let ends_when_dropped = ended.drop_guard();
     options.reconnect_delay_callback(move |_| {
         if !connected.load(Ordering::SeqCst) {

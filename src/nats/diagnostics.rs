@@ -24,17 +24,14 @@ use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::permissions::PermissionError;
 use crate::nats::read::{ReadContext, StreamEntry, StreamReader, msg_id};
 use crate::nats::stream_setup::{self, StreamView};
+use crate::nats::timers::{SAMPLE_TIME, TRACE_TIMEOUT};
 use outboxd_event::jetstream::ack_validation::is_foreign_domain;
 use outboxd_event::jetstream::error_codes::STREAM_NOT_FOUND;
 use outboxd_event::{Millis, time};
 use outboxd_inbox::rules::start::{Recorded, StreamReads};
 
-/// How long the trace events of a test message may follow the response to a later request.
-const TRACE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The newest messages are read in ranges of this length, and no range is begun after this time.
+/// The newest messages are read in ranges of this length.
 const SAMPLE_RANGE: u64 = 20;
-const SAMPLE_TIME: Duration = Duration::from_secs(2);
 
 /// The state of the stream that the relay publishes to.
 #[derive(Clone, Debug)]
@@ -141,7 +138,7 @@ impl Inspector {
     }
 
     fn api(&self, settings: &PublishSettings) -> Api {
-        Api::new(self.client.clone(), self.permission_errors.clone(), &settings.stream.domain, &settings.stream.name)
+        self.api_of(&settings.stream.domain, &settings.stream.name)
     }
 
     /// Publishes a message to `subject` that the server traces but neither stores nor delivers.
@@ -153,7 +150,7 @@ impl Inspector {
             ));
         }
         let api = self.api(settings);
-        let mut denied = pin!(self.permission_errors.watch(subject));
+        let mut denied = pin!(self.events.permission_errors.watch(subject));
         let denied = tokio::select! {
             biased;
             denied = &mut denied => denied,
@@ -173,7 +170,7 @@ impl Inspector {
     async fn trace(&self, api: &Api, subject: &str) -> Result<TraceResult, String> {
         let inbox = self.client.new_inbox();
         let mut collector = TraceCollector::new(api);
-        let inbox_denied = self.permission_errors.watch(&inbox);
+        let inbox_denied = self.events.permission_errors.watch(&inbox);
         let listening = async {
             let mut traces = self.client.subscribe(inbox.clone()).await.map_err(|e| e.to_string())?;
             self.send_trace_message(subject, inbox.clone()).await?;
@@ -210,7 +207,7 @@ impl Inspector {
     /// Another error cannot.
     async fn await_permission_errors(&self, api: &Api, subject: &str) -> Result<(), String> {
         let inbox = self.client.new_inbox();
-        let denied = self.permission_errors.watch(&inbox);
+        let denied = self.events.permission_errors.watch(&inbox);
         self.send_trace_message(subject, inbox).await?;
         api.stream_info().await.map_err(|error| error.to_string())?;
         // The permissions may have been reloaded.
@@ -238,7 +235,7 @@ impl Inspector {
         recorded: &Recorded,
     ) -> Result<ConsumerDiagnostics, StreamReadError> {
         let settings = Arc::new(settings);
-        let durable = DurableConsumer::new(self.client.clone(), self.permission_errors.clone(), &settings);
+        let durable = DurableConsumer::new(self.client.clone(), &self.events, &settings);
         let Some(stream) = durable.api.find_stream().await? else { return Ok(ConsumerDiagnostics::NoStream) };
         let inbox = &settings.inbox;
         if let Err(refusal) = ServerAge::of(&stream, &self.server_info()).check(inbox) {
@@ -283,7 +280,7 @@ impl Inspector {
 
     /// Returns whether the server of an inbox's stream is known to drop the mark of the database that owns a consumer.
     pub(crate) async fn drops_consumer_owner(&self, inbox: &Inbox) -> bool {
-        let api = Api::new(self.client.clone(), self.permission_errors.clone(), &inbox.domain, &inbox.stream);
+        let api = self.api_of(&inbox.domain, &inbox.stream);
         let stream = api.find_stream().await.ok().flatten();
         stream.is_some_and(|stream| ServerAge::of(&stream, &self.server_info()) == ServerAge::Before2_10)
     }
@@ -350,7 +347,7 @@ async fn partial_interest(api: &Api, info: &StreamInfo, settings: &PublishSettin
 /// Computes [`StreamDiagnostics::republished_to`]. Returns `None` if the stream does not republish or this user may
 /// not list the streams.
 async fn republished_to(api: &Api, info: &StreamInfo) -> Option<Vec<String>> {
-    let destination = info.config.republish.as_ref()?["dest"].as_str()?;
+    let destination = info.config.republish.as_ref()?.dest.as_ref()?;
     // `$1` and `{{wildcard(1)}}` are replaced with tokens of the original subject.
     let is_variable =
         |token: &str| token.contains("{{") || token.strip_prefix('$').is_some_and(|n| n.parse::<u8>().is_ok());

@@ -3,14 +3,14 @@
 use async_nats::{Client, ServerInfo};
 
 use crate::config::Nats;
-use crate::nats::api::RequestError;
-use crate::nats::connect::{self, DialError, PermissionErrors};
+use crate::nats::api::{Api, RequestError};
+use crate::nats::connect::{self, ClientEvents, DialError};
 
 /// A connection for inspecting the server and its streams. It does not reconnect.
 pub(crate) struct Inspector {
     pub(super) client: Client,
     pub(super) nats: Nats,
-    pub(super) permission_errors: PermissionErrors,
+    pub(super) events: ClientEvents,
 }
 
 /// The stream could not be read. Holds a message for the user.
@@ -45,7 +45,11 @@ impl Inspector {
     /// Connects to the first address that responds.
     pub(crate) async fn connect(nats: &Nats) -> Result<Self, DialError> {
         let (client, events) = connect::dial(nats, "outboxd (command)").await?;
-        Ok(Self { client, nats: nats.clone(), permission_errors: events.permission_errors })
+        Ok(Self { client, nats: nats.clone(), events })
+    }
+
+    pub(super) fn api_of(&self, domain: &str, stream: &str) -> Api {
+        Api::new(self.client.clone(), &self.events, domain, stream)
     }
 
     /// Returns the INFO of the connected server.
@@ -55,6 +59,6 @@ impl Inspector {
 
     /// Returns whether the server has reported a permissions violation on this connection.
     pub(crate) fn has_permission_errors(&self) -> bool {
-        self.permission_errors.any()
+        self.events.permission_errors.any()
     }
 }

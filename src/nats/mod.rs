@@ -17,6 +17,7 @@
 //! | `read` | reading stored messages for lookups, restores and `verify` |
 //! | `erase` | finding and deleting the messages of aggregates |
 //! | `inspector`, `diagnostics` | the read-only connection that CLI commands use |
+//! | `timers` | every fixed duration of these modules |
 
 mod api;
 pub(crate) mod connect;
@@ -29,6 +30,7 @@ pub mod publish;
 pub mod read;
 mod reconnect;
 pub(crate) mod stream_setup;
+mod timers;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -38,6 +40,7 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use crate::config::{Nats, Stream};
+use crate::nats::timers::RECONFIGURE_TIMEOUT;
 use crate::ports::{
     Broker, Clock, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishRequest,
     PublishSender,
@@ -70,9 +73,6 @@ pub struct PublishSettings {
     /// Without a relay, the connection only creates the stream and serves erasures.
     pub has_relay: bool,
 }
-
-/// How long a new configuration may take to connect and check its stream. Both have their own, shorter limits.
-const RECONFIGURE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A new broker configuration was rejected, and the previous one remains in effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -20,16 +20,9 @@ use tokio_util::sync::CancellationToken;
 use crate::config::Nats;
 use crate::limits;
 use crate::nats::connect::{self, ClientEvents, DialError, DialResult, Secrets};
+use crate::nats::timers::{MAX_REJECTED_BACKOFF, PARALLEL_ATTEMPT_DELAY, REJECTED_BACKOFF};
 use crate::telemetry::heartbeat::Heartbeat;
 use outboxd_event::backoff::doubled;
-
-/// If a connection attempt takes longer than this, another one starts in parallel.
-const PARALLEL_ATTEMPT_DELAY: Duration = Duration::from_secs(1);
-
-/// The initial delay after a rejection. It doubles up to the maximum, because a server may treat rapid retries as an
-/// attack.
-const REJECTED_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_REJECTED_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The user of the connections that [`run`] opens.
 pub(super) trait ConnectionHandler {

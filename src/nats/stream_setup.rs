@@ -13,9 +13,8 @@ use serde_json::json;
 
 use crate::config::{Manage, Stream};
 use crate::limits;
-use crate::nats::api::{
-    Api, Cluster, RequestError, SILENCE_TIMEOUT, StreamConfig, StreamInfo, StreamState, nanos, none_if_missing,
-};
+use crate::nats::api::{Api, Cluster, RequestError, StreamConfig, StreamInfo, StreamState, nanos, none_if_missing};
+use crate::nats::timers::{INFO_TIMEOUT, PAUSE_POLL_INTERVAL, PAUSE_TIMEOUT};
 use crate::nats::{PauseProbe, PublishSettings};
 use crate::ports::StreamCapabilities;
 use outboxd_event::jetstream::error_codes::{INVALID_JSON, STREAM_NAME_EXISTS, STREAM_NOT_FOUND};
@@ -147,11 +146,9 @@ pub(super) async fn check_stream(
 
 /// Waits briefly for a daemon that is starting to read its pause.
 async fn is_unpaused(pause: &PauseProbe) -> bool {
-    const POLL_INTERVAL: Duration = Duration::from_millis(5);
-    const TIMEOUT: Duration = Duration::from_secs(2);
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    let deadline = tokio::time::Instant::now() + PAUSE_TIMEOUT;
     while pause().is_none() && tokio::time::Instant::now() < deadline {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
     }
     pause() == Some(false)
 }
@@ -210,7 +207,7 @@ pub(super) fn describe_error(fault: &RequestError, settings: &PublishSettings) -
         RequestError::NoResponders { why, .. } => why.clone(),
         RequestError::Timeout { .. } => {
             format!(
-                "JetStream{location} does not respond within {SILENCE_TIMEOUT:?}: it is stalled, or the stream has no leader"
+                "JetStream{location} does not respond within {INFO_TIMEOUT:?}: it is stalled, or the stream has no leader"
             )
         }
         RequestError::Denied { denied } => denied.to_string(),

@@ -30,6 +30,14 @@ const MAX_GROWTH: usize = 8;
 /// LTE-M carries it within the default `ack_wait`.
 const TRICKLE_BYTES: usize = 2 * INITIAL_BYTES;
 
+/// The rate of the slowest link that a single large message is expected to cross: half that of LTE-M.
+const SLOWEST_BYTES_PER_SECOND: u64 = 8_000;
+
+/// Returns how long `bytes` take on the slowest link that is supported.
+pub fn longest_transit(bytes: usize) -> Duration {
+    Duration::from_millis((bytes as u64).saturating_mul(1_000) / SLOWEST_BYTES_PER_SECOND)
+}
+
 /// A request and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transfer {

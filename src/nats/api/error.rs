@@ -1,14 +1,14 @@
 //! Why an API request has failed, and whether repeating it can help.
 
-use crate::nats::api::waiting::SILENCE_TIMEOUT;
 use crate::nats::permissions::PermissionError;
+use crate::nats::timers::INFO_TIMEOUT;
 use outboxd_event::jetstream::error_codes::{ApiError, STREAM_NOT_FOUND};
 
 /// A failed API request. `what` names the request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(in crate::nats) enum RequestError {
     /// The stream's leader responds neither to the request nor to `STREAM.INFO`.
-    #[error("JetStream does not respond ({what}, waited {SILENCE_TIMEOUT:?})")]
+    #[error("JetStream does not respond ({what}, waited {INFO_TIMEOUT:?})")]
     Timeout { what: &'static str },
     /// The stream's leader has responded to a later request, but not to this one.
     #[error("the response to {what} was lost")]

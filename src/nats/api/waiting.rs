@@ -10,38 +10,22 @@
 //! | the stream's leader answers the probe | the request is lost, or the server is still working on it | it is sent again; the third loss in a row is [`RequestError::Dropped`] |
 //! | the probe fails | the link is silent, or the stream has no leader | the request fails with an error that is no refusal |
 //!
-//! A read of stored messages outlasts failed probes, because their responses queue behind a large message.
+//! A probe waits for as long as a large message is seen to cross the link. A read of stored messages also outlasts failed
+//! probes, because a leaf node hides such a transfer.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use async_nats::client::RequestErrorKind;
 use async_nats::connection::State;
 use async_nats::{Message, Request, StatusCode};
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, FutureExt, Shared, WeakShared};
 use futures_util::stream::{self, FuturesUnordered, Stream, StreamExt};
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::error::is_unavailable;
-use super::{Api, INFO, RequestError, StreamInfo, decode};
+use super::{Api, Level, MAX_LOSSES, Recovery, RequestError, recovery};
 use crate::limits;
-
-/// A response that takes longer is late. `STREAM.INFO` is repeated at this interval.
-const LATE: Duration = Duration::from_secs(2);
-
-/// How long `STREAM.INFO` waits for a response.
-pub(in crate::nats) const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long a read of stored messages waits while its probes fail.
-const READ_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// This many losses in a row count as a refusal.
-pub(in crate::nats) const MAX_LOSSES: u32 = 3;
-
-/// How often a pending request checks that its connection is still open.
-const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+use crate::nats::timers::{LATE_RESPONSE, READ_TIMEOUT, REQUEST_CHECK_INTERVAL};
 
 /// What a request asks of the server and the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,12 +35,6 @@ pub(in crate::nats) enum RequestKind {
     /// The server may have to search the stream, and responds with stored messages of any size.
     Read,
 }
-
-type Probe = BoxFuture<'static, Result<(), RequestError>>;
-
-/// The latest probe of a connection, with its start. Requests that are late together share it.
-#[derive(Default)]
-pub(super) struct LatestProbe(Mutex<Option<(Instant, WeakShared<Probe>)>>);
 
 impl Api {
     /// Sends a request and returns the raw response. The server may receive the request more than once.
@@ -72,20 +50,20 @@ impl Api {
         for attempt in 1..=MAX_LOSSES {
             attempts.push(self.send_once(what, subject.clone(), body.clone()));
             // A search of a long stream loads its blocks from disk, so each attempt gets more time.
-            let patience = if kind == RequestKind::Read { LATE * attempt } else { LATE };
+            let delay = if kind == RequestKind::Read { LATE_RESPONSE * attempt } else { LATE_RESPONSE };
             let response = tokio::select! {
                 biased;
                 Some(response) = attempts.next() => response,
-                error = self.missing_response(what, kind, patience) => Err(error),
+                error = self.missing_response(what, kind, delay) => Err(error),
             };
-            match response {
-                Err(RequestError::Lost { .. }) => {}
-                // Either JetStream is unreachable, or a leaf node's permissions block this subject.
-                Err(error @ RequestError::NoResponders { .. }) => {
-                    self.probe(Instant::now()).await.map_err(|_| error)?;
+            let Err(error) = response else { return response };
+            match recovery(Level::Request, &error) {
+                Recovery::Repeat { .. } => {}
+                Recovery::CheckLeader => {
+                    self.probe().await.map_err(|_| error)?;
                     sleep(limits::PROBE_INTERVAL).await;
                 }
-                response => return response,
+                _ => return Err(error),
             }
         }
         Err(RequestError::Dropped { what })
@@ -113,32 +91,24 @@ impl Api {
                 },
                 denied = &mut denied => Err(RequestError::Denied { denied }),
                 error = self.closed(what) => Err(error),
-                error = self.missing_response(what, RequestKind::Read, LATE) => Err(error),
+                error = self.missing_response(what, RequestKind::Read, LATE_RESPONSE) => Err(error),
             };
             Some((response, (responses, denied)))
         }))
     }
 
-    /// Sends `STREAM.INFO` until any server responds. A stream without a leader may not respond at all.
-    pub(super) async fn send_info(&self) -> Result<Message, RequestError> {
-        let deadline = Instant::now() + SILENCE_TIMEOUT;
-        let mut attempts = FuturesUnordered::new();
-        while Instant::now() < deadline {
-            attempts.push(self.send_once(INFO, self.subject(INFO), Bytes::new()));
-            if let Ok(Some(response)) = tokio::time::timeout(LATE, attempts.next()).await {
-                return response;
-            }
-        }
-        Err(RequestError::Timeout { what: INFO })
-    }
-
     /// Returns `true` until the client has noticed that the connection is lost.
     pub(in crate::nats) fn is_open(&self) -> bool {
-        self.client.connection_state() != State::Disconnected
+        self.link.is_open() && self.client.connection_state() != State::Disconnected
     }
 
     /// Sends a request, and waits for as long as the connection is open.
-    async fn send_once(&self, what: &'static str, subject: String, body: Bytes) -> Result<Message, RequestError> {
+    pub(super) async fn send_once(
+        &self,
+        what: &'static str,
+        subject: String,
+        body: Bytes,
+    ) -> Result<Message, RequestError> {
         let request = Request::new().payload(body).timeout(None);
         let denied = self.denials.watch(&subject);
         let response = tokio::select! {
@@ -159,18 +129,18 @@ impl Api {
     /// Completes when the connection is lost. The client keeps its pending requests in that case.
     async fn closed(&self, what: &'static str) -> RequestError {
         while self.is_open() {
-            sleep(CHECK_INTERVAL).await;
+            sleep(REQUEST_CHECK_INTERVAL).await;
         }
         RequestError::Disconnected { what, detail: "no response has arrived".into() }
     }
 
     /// Completes with the reason why the response to a request that was just sent should no longer be expected.
-    async fn missing_response(&self, what: &'static str, kind: RequestKind, patience: Duration) -> RequestError {
+    async fn missing_response(&self, what: &'static str, kind: RequestKind, delay: Duration) -> RequestError {
         let sent = Instant::now();
-        sleep(patience).await;
+        sleep(delay).await;
         loop {
-            let next_probe = Instant::now() + LATE;
-            match self.probe(sent).await {
+            let next_probe = Instant::now() + LATE_RESPONSE;
+            match self.probe().await {
                 Ok(()) => return RequestError::Lost { what },
                 Err(_) if kind == RequestKind::Read && sent.elapsed() < READ_TIMEOUT => sleep_until(next_probe).await,
                 Err(RequestError::Timeout { .. }) => return RequestError::Timeout { what },
@@ -179,37 +149,13 @@ impl Api {
         }
     }
 
-    /// Returns a probe that has started after `sent`.
-    fn probe(&self, sent: Instant) -> Shared<Probe> {
-        let mut latest = self.probe.0.lock();
-        let later = latest.as_ref().filter(|(started, _)| *started > sent);
-        let pending = later.and_then(|(_, probe)| probe.upgrade()).filter(|probe| probe.peek().is_none());
-        pending.unwrap_or_else(|| {
-            let probe = self.clone().ask_leader().boxed().shared();
-            *latest = probe.downgrade().map(|weak| (Instant::now(), weak));
-            probe
-        })
-    }
-
     /// Succeeds if the server that serves the stream has responded, even with a rejection.
-    async fn ask_leader(self) -> Result<(), RequestError> {
+    async fn probe(&self) -> Result<(), RequestError> {
         match self.stream_info().await {
             Ok(_) | Err(RequestError::Denied { .. }) => Ok(()),
             Err(RequestError::Rejected { error, .. }) if !is_unavailable(&error) => Ok(()),
             Err(error) => Err(error),
         }
-    }
-
-    /// Sends `STREAM.INFO` once more, and returns the leader's response if it is among those that arrive in `time`.
-    pub(super) async fn leader_info_within(&self, time: Duration) -> Option<StreamInfo> {
-        let inbox = self.client.new_inbox();
-        let responses = self.client.subscribe(inbox.clone()).await.ok()?;
-        self.client.publish_with_reply(self.subject(INFO), inbox, Bytes::new()).await.ok()?;
-        let from_leader = responses.take_until(sleep(time)).filter_map(|response| {
-            let info = decode::<StreamInfo>(INFO, &response.payload);
-            std::future::ready(info.ok().filter(StreamInfo::is_from_leader))
-        });
-        pin!(from_leader).next().await
     }
 }
 

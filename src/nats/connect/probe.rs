@@ -17,11 +17,8 @@ use tokio::time::timeout;
 
 use super::{ClientEvents, dial};
 use crate::config::Nats;
+use crate::nats::timers::SIZE_PROBE_WAIT;
 use outboxd_event::jetstream::protocol_limits::{ProbeResult, SizeLimit, SizeProbe};
-
-/// If the server is silent for this long plus twice the handshake duration, it is assumed to be waiting for the
-/// payload. If it was merely slow, the message is sent, the connection is lost, and the size is probed again.
-const ACCEPT_DELAY: Duration = Duration::from_millis(200);
 
 /// The payload size announced by a control line probe. It is large enough that the line endings and pings that follow
 /// do not complete the message.
@@ -34,7 +31,7 @@ pub(in crate::nats) async fn run(mut client: Client, mut events: ClientEvents, p
     if client.send(OutboundMessage { subject, reply: None, payload: Bytes::new(), headers: None }).await.is_err() {
         return ProbeResult::Inconclusive;
     }
-    let time_limit = ACCEPT_DELAY + 2 * events.handshake;
+    let time_limit = SIZE_PROBE_WAIT + 2 * events.handshake;
     let rejection = async {
         loop {
             match events.receiver.recv().await {

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-/// How long a grown batch should take, from its turn at the writer to its commit.
-const TARGET_TIME: Duration = Duration::from_millis(20);
+use crate::nats::timers::BATCH_TARGET_TIME;
+
 /// Four batches of this size fit into the consumer's `max_ack_pending`.
 const MAX_GROWN: usize = 2_048;
 /// An `inbox.batch` below the default was chosen to keep transactions short, and never grows.
@@ -32,7 +32,7 @@ impl BatchSize {
     /// Records that the inbox took `elapsed` for `messages`. The size at most doubles, and shrinks at once.
     pub(super) fn record(&mut self, messages: usize, elapsed: Duration) {
         if self.configured >= MIN_GROWING {
-            let fitting = (messages as f64 * TARGET_TIME.div_duration_f64(elapsed)) as usize;
+            let fitting = (messages as f64 * BATCH_TARGET_TIME.div_duration_f64(elapsed)) as usize;
             self.current = fitting.min(2 * self.current).min(MAX_GROWN).max(self.configured);
         }
     }

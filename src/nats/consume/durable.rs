@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::nats::api::{self, Api, RequestError, RequestKind, StreamInfo};
-use crate::nats::connect::PermissionErrors;
+use crate::nats::connect::ClientEvents;
 use crate::nats::consume::PullSettings;
 use crate::nats::consume::plan::{ConsumerConfig, ConsumerInfo, consumer_config, lower_to_limit};
 use outboxd_event::jetstream::error_codes::CONSUMER_NOT_FOUND;
@@ -28,8 +28,8 @@ struct DeleteResponse {
 }
 
 impl DurableConsumer {
-    pub(in crate::nats) fn new(client: Client, denials: PermissionErrors, settings: &Arc<PullSettings>) -> Self {
-        let api = Api::new(client, denials, &settings.inbox.domain, &settings.inbox.stream);
+    pub(in crate::nats) fn new(client: Client, events: &ClientEvents, settings: &Arc<PullSettings>) -> Self {
+        let api = Api::new(client, events, &settings.inbox.domain, &settings.inbox.stream);
         Self { api, settings: Arc::clone(settings) }
     }
 

@@ -3,10 +3,9 @@
 //! Nobody can tell any more whether those messages matched the filter, so they are not counted as missed.
 
 use std::ops::RangeInclusive;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-/// The shortest time between two warnings.
-const INTERVAL: Duration = Duration::from_secs(60);
+use crate::nats::timers::EXPIRY_WARNING_INTERVAL;
 
 #[derive(Debug, Default)]
 pub(super) struct ExpiryWarning {
@@ -32,7 +31,7 @@ impl ExpiryWarning {
 
     /// An inbox that receives nothing stays at its position, and is not warned again after each reconnect.
     fn is_due(&mut self, from: u64, now: Instant) -> bool {
-        let is_due = self.last.is_none_or(|(last_from, at)| from != last_from && now - at >= INTERVAL);
+        let is_due = self.last.is_none_or(|(last_from, at)| from != last_from && now - at >= EXPIRY_WARNING_INTERVAL);
         if is_due {
             self.last = Some((from, now));
         }
@@ -49,8 +48,8 @@ mod tests {
         let start = Instant::now();
         let mut warning = ExpiryWarning::default();
         assert!(warning.is_due(5, start));
-        assert!(!warning.is_due(9, start + INTERVAL / 2));
-        assert!(!warning.is_due(5, start + INTERVAL));
-        assert!(warning.is_due(9, start + INTERVAL));
+        assert!(!warning.is_due(9, start + EXPIRY_WARNING_INTERVAL / 2));
+        assert!(!warning.is_due(5, start + EXPIRY_WARNING_INTERVAL));
+        assert!(warning.is_due(9, start + EXPIRY_WARNING_INTERVAL));
     }
 }

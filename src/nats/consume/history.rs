@@ -60,8 +60,7 @@ impl Inspector {
             let retention = stream.config.retention.clone();
             return Err(Refusal::StreamDropsMessages { stream: inbox.stream.clone(), retention }.into());
         }
-        let consumer =
-            DurableConsumer::new(self.client.clone(), self.permission_errors.clone(), &settings).info().await?;
+        let consumer = DurableConsumer::new(self.client.clone(), &self.events, &settings).info().await?;
         let known = Recorded { progress: Some(recorded.clone()), ..Recorded::default() };
         let mut reads = StreamReads::new();
         let plan = loop {

@@ -7,8 +7,10 @@
 //! A session that receives nothing polls the consumer's state every few seconds, because the server does not notify
 //! clients of a pause, or of the backlog that grows behind a full inbox.
 //! After a quiet minute it polls once a minute, to spare a metered link.
+//! While a large message arrives, it neither polls nor pulls, and no timeout runs.
 //! After a rejected request it reads the consumer's limits again, and ends if they do not explain the rejection.
 
+mod heartbeats;
 mod replay;
 mod requests;
 mod window;
@@ -33,35 +35,28 @@ use crate::nats::consume::plan::{ConsumerInfo, resume_advice};
 use crate::nats::consume::session::{LOST_BATCH, SessionHistory, SessionStart};
 use crate::nats::permissions::PermissionError;
 use crate::nats::reconnect::SessionEnd;
+use crate::nats::timers::{
+    ACK_CONFIRM_TIMEOUT, CONSUMER_POLL_INTERVAL, LATE_RESPONSE, MAX_PULL_TICK, MIN_PULL_TICK, PULL_SILENCE_TIMEOUT,
+    QUIET_POLL_INTERVAL, SECOND_POLL_DELAY, SEND_TIMEOUT,
+};
 use crate::ports::Delivery;
 use crate::telemetry::shared_status::ConsumerState;
+use heartbeats::OverdueDelivery;
 use outboxd_event::jetstream::inbound::{InboundHeaders, InboundMessage};
+use outboxd_event::link;
 use outboxd_inbox::consumer::deliveries;
 use outboxd_inbox::types::AckAction;
-use requests::PullRequests;
+use requests::{PullRequests, Remainder};
 use window::PullWindow;
 
-/// Interval at which the consumer's state is read while no messages arrive.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval once the inbox has had nothing to do for this long.
-const QUIET_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// The server may respond to the first poll before it has registered the first pull request, so the second follows soon.
-const SECOND_POLL_DELAY: Duration = Duration::from_millis(500);
-/// The consumer is checked if nothing arrives for this long.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(11);
-/// The consumer is checked if an ack is not confirmed within this time.
-const ACK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait for space in the client's send queue.
-const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// This many consecutive failed checks end the session. A check without any response ends it at once.
 const MAX_FAILED_CHECKS: u32 = 2;
-/// Bounds of the timer interval.
-const MAX_TICK: Duration = Duration::from_secs(1);
-const MIN_TICK: Duration = Duration::from_millis(50);
 
 /// Tracks whether the server is still responding.
 struct Liveness {
     last_received: Instant,
+    last_delivered: Instant,
+    overdue: OverdueDelivery,
     /// Failed checks since `last_received`.
     failed_checks: u32,
     /// The server's last error, formatted as a suffix for our own message.
@@ -99,6 +94,9 @@ pub(super) struct PullSession<'a> {
     last_busy: Instant,
     /// The server's reason for rejecting a request that was within the known limits.
     rejection: Option<String>,
+    /// A message may have taken so long to arrive that the server is due to redeliver it. A request that precedes its
+    /// ack would download it again.
+    pulls_after_ack: bool,
 }
 
 type StepResult = Result<(), SessionEnd>;
@@ -144,7 +142,13 @@ impl<'a> PullSession<'a> {
             inbox,
             messages,
             requests,
-            liveness: Liveness { last_received: now, failed_checks: 0, last_error: String::new() },
+            liveness: Liveness {
+                last_received: now,
+                last_delivered: now,
+                overdue: OverdueDelivery::default(),
+                failed_checks: 0,
+                last_error: String::new(),
+            },
             batches: BatchBuffer::new(),
             batch_size: BatchSize::new(context.settings.inbox.batch),
             batch_started: now,
@@ -158,6 +162,7 @@ impl<'a> PullSession<'a> {
             last_poll: now,
             last_busy: now,
             rejection: None,
+            pulls_after_ack: false,
         })
     }
 
@@ -205,7 +210,16 @@ impl<'a> PullSession<'a> {
 
     /// Requests the consumer's state. Returns `None` if the session is asked to stop first.
     async fn consumer_info(&self) -> Option<Result<Option<ConsumerInfo>, RequestError>> {
+        self.expect_large_message();
         self.context.stop.run_until_cancelled(self.durable.info()).await
+    }
+
+    /// Allows for a large message on its way to a leaf node, of which the client sees nothing until it is complete.
+    fn expect_large_message(&self) {
+        let api = &self.durable.api;
+        let is_hidden = self.ready.is_remote && self.requests.may_deliver_large_message();
+        let until = || self.liveness.last_received + link::longest_transit(api.client.max_payload());
+        api.link.set_hidden_until(is_hidden.then(until));
     }
 
     /// Reads the consumer's state. Other persistent failures than a silent server are detected as missing heartbeats.
@@ -223,7 +237,8 @@ impl<'a> PullSession<'a> {
         if history.direct_read_error.is_empty() && consumer.num_waiting > 0 {
             self.flows();
         }
-        Ok(())
+        // The response may have waited behind a large message, which decides whether to pull.
+        self.drain_messages()
     }
 
     /// Returns how many of the consumer's unacknowledged messages this session does not have.
@@ -283,7 +298,7 @@ impl<'a> PullSession<'a> {
 
     /// Returns the timer interval. A short `ack_wait` needs frequent progress acks.
     fn tick_interval(&self) -> Duration {
-        MAX_TICK.min(self.context.settings.inbox.ack_wait / 6).max(MIN_TICK)
+        MAX_PULL_TICK.min(self.context.settings.inbox.ack_wait / 6).max(MIN_PULL_TICK)
     }
 
     /// Handles the messages that have already arrived, up to a full batch.
@@ -304,8 +319,10 @@ impl<'a> PullSession<'a> {
         let reply = message.reply.take();
         let metadata = reply.as_ref().and_then(|reply| deliveries::parse(reply));
         let (Some(metadata), Some(reply)) = (metadata, reply) else { return self.on_status(&message, now) };
+        let silence = now - std::mem::replace(&mut self.liveness.last_delivered, now);
+        self.pulls_after_ack |= message.length > link::INITIAL_BYTES && silence > self.progress_interval();
         self.paused = false;
-        self.next_poll = now + POLL_INTERVAL;
+        self.next_poll = now + CONSUMER_POLL_INTERVAL;
         self.flows();
         self.requests.on_delivered(message.length, metadata.pending, now);
         if !self.ready.deliveries.advance(metadata) {
@@ -328,9 +345,12 @@ impl<'a> PullSession<'a> {
     fn on_status(&mut self, message: &Message, now: Instant) -> StepResult {
         let description = message.description.as_deref().unwrap_or_default();
         let header = |name: &str| Some(message.headers.as_ref()?.get(name)?.as_str());
-        // An ended request reports its remaining messages and bytes in headers.
-        let remaining = |name: &str| header(name)?.parse::<usize>().ok();
         let subject = message.subject.strip_prefix(self.inbox.as_str()).unwrap_or_default();
+        let remainder = Remainder {
+            tag: subject.strip_prefix(".p.").unwrap_or_default(),
+            messages: header("Nats-Pending-Messages").and_then(|messages| messages.parse().ok()),
+            bytes: header("Nats-Pending-Bytes").and_then(|bytes| bytes.parse().ok()),
+        };
         match message.status.map(|status| status.as_u16()) {
             // The confirmation of an ack.
             None => {
@@ -338,16 +358,15 @@ impl<'a> PullSession<'a> {
                     self.confirmations.retain(|(waiting, _)| *waiting > number);
                 }
             }
-            // A heartbeat, which follows the deliveries that it counts.
+            // A heartbeat.
             Some(100) => {
-                let last_delivery = header("Nats-Last-Consumer").and_then(|seq| seq.parse::<u64>().ok());
-                if last_delivery.is_some_and(|last| last >= self.ready.deliveries.next) {
-                    return Err(missed_delivery());
+                if let Some(last_delivery) = header("Nats-Last-Consumer").and_then(|seq| seq.parse().ok()) {
+                    self.liveness.overdue.on_heartbeat(last_delivery, self.ready.deliveries.next, now);
                 }
                 self.flows();
             }
             // A request that was filled.
-            Some(409) if description.contains("Batch Completed") => {}
+            Some(409) if description.contains("Batch Completed") => self.requests.on_filled(remainder),
             Some(503) => {
                 return Err(lost(
                     "no responders for acks and pull requests: the consumer was deleted or JetStream is disabled",
@@ -356,19 +375,19 @@ impl<'a> PullSession<'a> {
             Some(409) if description.contains("Consumer Deleted") => return Err(lost("the consumer was deleted")),
             // The request has expired.
             Some(408) => {
-                self.requests.on_ended(remaining("Nats-Pending-Messages"));
+                self.requests.on_ended(remainder);
                 self.flows();
             }
             Some(409) if description.contains("Exceeds MaxBytes") => {
-                self.requests.on_out_of_bytes(remaining("Nats-Pending-Messages"), remaining("Nats-Pending-Bytes"), now);
+                self.requests.on_out_of_bytes(remainder, now);
             }
             Some(409) if description.contains("Leadership Change") || description.contains("Server Shutdown") => {
                 tracing::debug!(description, "inbox: the server ended a pull request");
-                self.requests.on_ended(remaining("Nats-Pending-Messages"));
+                self.requests.on_ended(remainder);
             }
             // One of MaxRequestBatch, MaxRequestMaxBytes, MaxRequestExpires and MaxWaiting.
             Some(409) if description.starts_with("Exceeded") => {
-                if self.requests.on_rejected(subject.strip_prefix(".p.").unwrap_or_default()) {
+                if self.requests.on_rejected(remainder.tag) {
                     self.rejection = Some(description.to_owned());
                 }
             }
@@ -450,7 +469,8 @@ impl<'a> PullSession<'a> {
     async fn pull(&mut self) -> StepResult {
         let batch = self.batch_size.get();
         let now = Instant::now();
-        if self.batches.is_at_byte_limit() {
+        self.pulls_after_ack &= self.batches.unacked() > 0;
+        if self.pulls_after_ack || self.batches.is_at_byte_limit() {
             return Ok(());
         }
         let was_open = self.requests.is_open();
@@ -509,12 +529,27 @@ impl<'a> PullSession<'a> {
             self.last_busy = now;
         }
         self.send_progress_acks(now).await?;
+        self.expect_large_message();
+        let link = &self.durable.api.link;
+        let last_received = link.free_since(self.liveness.last_received, now);
+        if link.has_moved_within(LATE_RESPONSE, now) {
+            self.requests.on_link_busy(now);
+        }
+        if link.incomplete_bytes(now) > 0 && now < last_received + PULL_SILENCE_TIMEOUT {
+            if !history.was_download_interrupted {
+                self.flows();
+            }
+            return Ok(());
+        }
+        if self.liveness.overdue.is_lost(self.ready.deliveries.next, self.liveness.last_delivered, now) {
+            return Err(missed_delivery());
+        }
         let unconfirmed = self.confirmations.front().is_some_and(|(_, until)| now > *until);
-        let silent = self.requests.is_open() && now.duration_since(self.liveness.last_received) > SILENCE_TIMEOUT;
+        let silent = self.requests.is_open() && now > last_received + PULL_SILENCE_TIMEOUT;
         if unconfirmed || silent {
             self.check_consumer(silent).await?;
         } else if now >= self.next_poll {
-            self.next_poll = now + POLL_INTERVAL;
+            self.next_poll = now + CONSUMER_POLL_INTERVAL;
             let idle_for = if self.flows { now.duration_since(self.last_busy) } else { Duration::ZERO };
             if needs_poll(idle_for, now.duration_since(self.last_poll)) {
                 self.poll(history).await?;
@@ -525,9 +560,13 @@ impl<'a> PullSession<'a> {
         Ok(())
     }
 
-    /// Sends progress acks for the messages that have been pending for a third of `ack_wait`.
+    /// Returns how long a message may be pending without a progress ack.
+    fn progress_interval(&self) -> Duration {
+        self.context.settings.inbox.ack_wait / 3
+    }
+
     async fn send_progress_acks(&mut self, now: Instant) -> StepResult {
-        let replies = self.batches.take_progress_due(now, self.context.settings.inbox.ack_wait / 3);
+        let replies = self.batches.take_progress_due(now, self.progress_interval());
         self.send_acks("+WPI", replies).await
     }
 
@@ -545,9 +584,12 @@ impl<'a> PullSession<'a> {
     /// Checks that the consumer still exists and that the server responds.
     async fn check_consumer(&mut self, silent: bool) -> StepResult {
         let Some(info) = self.consumer_info().await else { return Ok(()) };
+        // The response may have waited behind a large message.
+        let last_received = self.liveness.last_received;
+        self.drain_messages()?;
         let reason = match info {
-            Ok(Some(consumer)) if silent => {
-                self.requests.on_ended(None);
+            Ok(Some(consumer)) if silent && self.liveness.last_received == last_received => {
+                self.requests.on_ended(Remainder::default());
                 match consumer.config.pull_limits.waiting().filter(|max| consumer.num_waiting >= *max as u64) {
                     Some(max) => {
                         format!("the server drops pull requests: the consumer's max_waiting of {max} is reached")
@@ -591,7 +633,7 @@ impl<'a> PullSession<'a> {
     }
 }
 
-/// Returns whether to read the consumer's state, given that no message has arrived for [`POLL_INTERVAL`].
+/// Returns whether to read the consumer's state, given that no message has arrived for [`CONSUMER_POLL_INTERVAL`].
 fn needs_poll(idle_for: Duration, since_last_poll: Duration) -> bool {
     idle_for < QUIET_POLL_INTERVAL || since_last_poll >= QUIET_POLL_INTERVAL
 }

@@ -30,6 +30,7 @@ use crate::nats::consume::pull::PullSession;
 use crate::nats::consume::{ConsumeContext, PullSettings};
 use crate::nats::read::{FailedReads, ReadContext, StreamReader};
 use crate::nats::reconnect::{SessionEnd, failed};
+use crate::nats::timers::{BATCH_RESULT_TIMEOUT, SETUP_GRACE};
 use crate::ports::SinkError;
 use crate::telemetry::shared_status::ConsumerState;
 use outboxd_event::link;
@@ -39,11 +40,8 @@ use outboxd_inbox::store::replay::{Interruption, Replay};
 use outboxd_inbox::types::{Backlog, MessageMarker};
 use outboxd_store::sqlite::error::chain;
 
-/// How long to wait for the results of open batches after the connection was lost.
-const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long the setup may continue after a request to stop, so that it does not end between two changes of the consumer.
-const SETUP_GRACE: Duration = Duration::from_secs(3);
+const INTERRUPTED_DOWNLOAD: &str = "the connection ended in the middle of a large message; if that keeps happening on a \
+    slow link, raise write_deadline in the NATS server's configuration: see \"A remote server\" in docs/operations.md";
 
 /// State that carries over from one session to the next.
 #[derive(Debug, Default)]
@@ -53,6 +51,8 @@ pub(super) struct SessionHistory {
     /// The previous session lost its connection before it had processed any of its backlog. That is the only sign of an
     /// unparsable message, which ends the client with an error or with silence.
     needs_direct_read: bool,
+    /// The previous session lost its connection in the middle of a large message.
+    pub(super) was_download_interrupted: bool,
     /// The inbox has processed messages since this flag was last reset.
     pub(super) progressed: bool,
     /// Why the stream could not be read directly. Appended to the error if the connection breaks again.
@@ -84,9 +84,27 @@ pub(super) async fn run(
     context: &ConsumeContext,
     history: &mut SessionHistory,
     client: Client,
+    events: ClientEvents,
+) -> SessionEnd {
+    let monitor = events.link.clone();
+    let mut end = prepare_and_pull(context, history, client, events).await;
+    let is_interrupted = monitor.incomplete_bytes(tokio::time::Instant::now()) > link::INITIAL_BYTES as u64;
+    let was_interrupted = std::mem::replace(&mut history.was_download_interrupted, is_interrupted);
+    if is_interrupted && let SessionEnd::Lost { reason } | SessionEnd::Failed { reason, .. } = &mut end {
+        INTERRUPTED_DOWNLOAD.clone_into(reason);
+        // The link is the more likely cause, and a message that is read directly is a third larger.
+        history.needs_direct_read &= was_interrupted;
+    }
+    end
+}
+
+async fn prepare_and_pull(
+    context: &ConsumeContext,
+    history: &mut SessionHistory,
+    client: Client,
     mut events: ClientEvents,
 ) -> SessionEnd {
-    let durable = DurableConsumer::new(client, events.permission_errors.clone(), &context.settings);
+    let durable = DurableConsumer::new(client, &events, &context.settings);
     let read_context = ReadContext::with_failed_reads(
         durable.api.clone(),
         context.settings.nats.clone(),
@@ -121,7 +139,7 @@ pub(super) async fn run(
     context.report_lag(None);
     if matches!(end, SessionEnd::Lost { .. } | SessionEnd::Failed { .. }) {
         // The batches that the inbox still holds determine where the next session starts.
-        let _ = tokio::time::timeout(RESULT_TIMEOUT, session.await_results(history)).await;
+        let _ = tokio::time::timeout(BATCH_RESULT_TIMEOUT, session.await_results(history)).await;
     }
     if history.progressed {
         history.direct_read_error.clear();
@@ -150,6 +168,8 @@ pub(super) struct SessionStart {
     pub(super) message_size: usize,
     /// How long the last request of the setup took.
     pub(super) round_trip: Duration,
+    /// The stream is behind a leaf node.
+    pub(super) is_remote: bool,
     /// The replay at whose cursor the session has started.
     pub(super) replay: Option<Replay>,
 }
@@ -262,7 +282,9 @@ impl SessionSetup<'_> {
             tracing::info!(durable, %selection, after_seq = cursor, end_seq = end, "inbox: replaying; new events wait");
         }
         let covers_stream = stream.is_covered_by(&self.settings.inbox.filter_subjects);
+        let is_remote = !stream.is_local(&self.durable.api.client.server_info());
         Ok(SessionStart {
+            is_remote,
             stream: self.settings.inbox.stream.as_str().into(),
             backlog: stream.backlog(),
             stream_created: stream.created.into(),

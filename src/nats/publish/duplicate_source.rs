@@ -10,8 +10,6 @@
 
 mod listener;
 
-use std::time::Duration;
-
 use async_nats::{Client, Event, StatusCode, Subscriber};
 use futures_util::StreamExt;
 use futures_util::future::OptionFuture;
@@ -19,17 +17,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::config::Nats;
+use crate::nats::timers::{FAST_ANNOUNCE_INTERVAL, RELAY_ANSWER_TIME};
 use crate::nats::{JetStream, connect};
 use crate::ports::ConnectionState;
-use listener::{Announcement, FAST_INTERVAL, Listener, Own};
+use listener::{Announcement, Listener, Own};
 pub(crate) use listener::{Claim, Detection};
 use outboxd_event::jetstream::subject;
 
 /// The source is appended as one token.
 const SUBJECT_PREFIX: &str = "_OUTBOXD.relay.";
-
-/// How long a new file waits for an answer, if the subject has a subscriber. The answer takes two round trips.
-const ANSWER_TIME: Duration = Duration::from_secs(3);
 
 /// The server denied access to the subject, so this process stops using it.
 struct Forbidden;
@@ -64,7 +60,7 @@ impl Monitor<'_> {
             if let Err(Forbidden) = ended {
                 return;
             }
-            sleep(FAST_INTERVAL).await;
+            sleep(FAST_ANNOUNCE_INTERVAL).await;
         }
     }
 
@@ -101,13 +97,13 @@ impl Monitor<'_> {
         let mut forbidden = std::pin::pin!(events.permission_errors.watch(subject));
         let Ok(mut others) = client.subscribe(subject.to_owned()).await else { return Ok(()) };
         let mut replies = if self.is_pending() { ask(&client, subject, self.payload(identity)).await } else { None };
-        let answer_by = Instant::now() + ANSWER_TIME;
+        let answer_by = Instant::now() + RELAY_ANSWER_TIME;
         listener.on_connected(Instant::now());
         loop {
             if listener.begin_round(self.own()) {
                 let announce = client.publish(subject.to_owned(), self.payload(identity).into());
                 // If the client's queue fills up during an outage, the publish would block forever.
-                if !matches!(timeout(FAST_INTERVAL, announce).await, Ok(Ok(()))) {
+                if !matches!(timeout(FAST_ANNOUNCE_INTERVAL, announce).await, Ok(Ok(()))) {
                     return Ok(());
                 }
             }

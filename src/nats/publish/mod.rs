@@ -13,4 +13,5 @@ pub(crate) mod pipeline;
 pub(crate) mod session;
 mod session_state;
 mod throttle;
+mod uploads;
 pub(crate) mod worker;

@@ -28,12 +28,15 @@ use tokio::time::Instant;
 use crate::nats::publish::fair_queue::FairQueue;
 use crate::nats::publish::header_block::{BATCH_COMMIT, BATCH_ID, BATCH_SEQUENCE, HeaderBlock};
 use crate::nats::publish::throttle::{Admission, Throttle};
+use crate::nats::publish::uploads::{self, Upload, UploadHistory};
+use crate::nats::timers::UPLOAD_DELAY;
 use crate::ports::{CompletionSink, Message, PublishCompletion, PublishRequest};
 use outboxd_event::jetstream::error_codes;
 use outboxd_event::jetstream::head::MessageHead;
 use outboxd_event::jetstream::in_flight::InFlightMap;
 use outboxd_event::jetstream::protocol_limits::{ProtocolLimits, SizeLimit, WireSize};
 use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, Messages, PublishResult};
+use outboxd_event::link;
 use outboxd_event::wire::escape::all_bytes;
 
 /// The limit on atomic batches in flight. The server allows 50 per stream, which other daemons may share.
@@ -97,6 +100,17 @@ impl QueuedRequest {
         }
     }
 
+    /// Returns the result for a request whose message must wait after an interrupted upload. It parks the aggregate.
+    fn suspended(&self, bytes: usize) -> PublishResult {
+        match self.batch_id {
+            Some(_) => PublishResult::BatchRejected,
+            None => {
+                let detail = uploads::describe_interruption(bytes);
+                PublishResult::Rejected { class: ErrorClass::Subject, code: 0, detail }
+            }
+        }
+    }
+
     /// Returns the result for a request with a message above a server limit. A single message fails only after the
     /// limit is confirmed.
     fn oversized(&self, detail: String) -> SendResult {
@@ -145,12 +159,15 @@ pub(super) struct Pipeline {
     in_flight: InFlightMap<InFlightRequest>,
     batches_in_flight: usize,
     pub(super) limits: ProtocolLimits,
+    pub(super) uploads: UploadHistory,
     /// The largest sizes that were stored over this connection.
     largest_stored: WireSize,
     /// Requests held back by a limit that may have been raised. See [`Pipeline::resolve_oversized`].
     oversized: Vec<(CompletionSink, Completion)>,
     /// The highest in-flight ID that was acked as newly stored.
     last_stored_id: u64,
+    /// The requests below this in-flight ID have reached the server.
+    received_below: u64,
     /// The completions of the current turn, grouped by sender.
     completions: Vec<(CompletionSink, Vec<Completion>)>,
 }
@@ -190,9 +207,11 @@ impl Pipeline {
             in_flight: InFlightMap::default(),
             batches_in_flight: 0,
             limits,
+            uploads: UploadHistory::default(),
             largest_stored: WireSize::default(),
             oversized: Vec::new(),
             last_stored_id: 0,
+            received_below: 0,
             completions: Vec::new(),
         }
     }
@@ -282,6 +301,9 @@ impl Pipeline {
         let size = WireSize::new(subject, reply.as_deref(), header_bytes, payload.len());
         if let Some(detail) = self.limits.violation(size) {
             return request.oversized(detail);
+        }
+        if self.uploads.suspends(size.payload, now) {
+            return SendResult::Failed(request.suspended(size.payload));
         }
         // The server stages a batch before storing it. Sent singly, such a message gets an ordinary rejection.
         if request.count > 1 && subject.len() + size.payload + RECORD_OVERHEAD > MAX_FILE_STORE_RECORD {
@@ -375,6 +397,7 @@ impl Pipeline {
             if let PublishResult::Stored { duplicate: DuplicateStatus::New, .. } = outcome {
                 self.last_stored_id = self.last_stored_id.max(id);
                 self.largest_stored = self.largest_stored.max(request.size);
+                self.uploads.on_stored(request.size.payload);
             }
             self.batches_in_flight -= usize::from(request.count > 1);
             self.settled += request.count as u64;
@@ -401,8 +424,33 @@ impl Pipeline {
         }
     }
 
+    /// Returns the in-flight ID of the next request.
+    pub(super) fn next_id(&self) -> u64 {
+        self.in_flight.next_id()
+    }
+
+    /// Records that the server has responded to something that was sent when `next_id` was the next ID.
+    pub(super) fn mark_received(&mut self, next_id: u64) {
+        self.received_below = next_id;
+    }
+
+    /// Returns the large message that may be the reason why no ack has arrived since `last_ack`. A batch is never one,
+    /// because it is sent again in smaller parts.
+    pub(super) fn upload(&self, last_ack: Instant, now: Instant) -> Option<Upload> {
+        let delay = UPLOAD_DELAY.min(self.ack_wait);
+        if now < last_ack + delay {
+            return None;
+        }
+        let first_id = self.received_below.max(self.last_stored_id);
+        let mut unanswered = self.in_flight.iter().filter(|(id, request)| *id >= first_id && request.comparisons == 0);
+        let (id, request) =
+            unanswered.find(|(_, request)| request.count == 1 && request.size.payload > link::INITIAL_BYTES)?;
+        let is_late = now + self.ack_wait >= request.expires + delay;
+        is_late.then_some(Upload { id, bytes: request.size.payload })
+    }
+
     /// Completes the requests that have timed out, and returns how many of them were in flight. `last_ack` is the time
-    /// of the latest ack.
+    /// of the latest ack, or the end of a large transfer if that is later.
     pub(super) fn expire(&mut self, now: Instant, last_ack: Instant) -> usize {
         let mut expired = 0;
         while let Some((_, id)) = self.first_expiry(last_ack).filter(|(at, _)| *at <= now) {
@@ -579,6 +627,20 @@ mod tests {
         let late = started + 2 * WAIT;
         assert_eq!(pipeline.expire(late, late), 0);
         assert_eq!(pipeline.expire(late + WAIT, late), 1, "no more acks arrive");
+    }
+
+    #[test]
+    fn large_message_is_an_upload_from_a_late_ack_until_it_has_reached_the_server() {
+        let started = Instant::now();
+        let late = started + UPLOAD_DELAY;
+        let (mut pipeline, _reports) = in_flight(&["small", "large"], started);
+        assert_eq!(pipeline.upload(started, late), None);
+        pipeline.in_flight_mut(2).unwrap().size.payload = 100_000;
+        assert_eq!(pipeline.upload(started, started), None);
+        assert_eq!(pipeline.upload(late, late), None, "acks are arriving");
+        assert_eq!(pipeline.upload(started, late), Some(Upload { id: 2, bytes: 100_000 }));
+        pipeline.mark_received(pipeline.next_id());
+        assert_eq!(pipeline.upload(started, late), None, "the server ignores its subject");
     }
 
     #[test]

@@ -35,11 +35,13 @@ use crate::nats::permissions::{self, PermissionError, STREAM_CREATED};
 use crate::nats::publish::acks::UnconfirmedAck;
 use crate::nats::publish::pipeline::{Pipeline, SendProgress, Submission};
 use crate::nats::publish::session_state::{CheckSchedule, PublishHealth, SessionState};
+use crate::nats::publish::uploads::{Upload, UploadHistory};
 use crate::nats::publish::worker::{self, StateReporter};
 use crate::nats::read::lookup;
 use crate::nats::read::{FailedReads, ReadContext};
 use crate::nats::reconnect::SessionEnd;
 use crate::nats::stream_setup::{self, StreamView};
+use crate::nats::timers::CONNECTION_CHECK_INTERVAL;
 use crate::ports::{LookupError, LookupRequest, LookupResponse};
 use outboxd_event::jetstream::ack::MessageComparison;
 use outboxd_event::jetstream::ack_validation::AckValidator;
@@ -64,9 +66,6 @@ pub(in crate::nats) enum SessionCommand {
 /// How many acks, and how many commands, are handled in one turn.
 const MAX_INPUTS_PER_TURN: usize = 256;
 
-/// How often an idle session checks its connection, because the client may drop the disconnect event under load.
-const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
 /// The limit on concurrent reads for comparing duplicates.
 const MAX_COMPARISONS: usize = 64;
 
@@ -80,10 +79,20 @@ pub(super) enum TaskResult {
     Limits(CurrentLimits),
 }
 
+/// What a session passes on to that of the next connection.
+#[derive(Default)]
+pub(super) struct SessionMemory {
+    pub(super) limits: ProtocolLimits,
+    pub(super) failed_reads: FailedReads,
+    uploads: UploadHistory,
+}
+
 /// A finished stream check.
 pub(super) struct StreamCheck {
-    /// Checks are numbered from 1 in the order in which they start.
+    /// Checks are numbered from 1.
     number: u64,
+    /// The next in-flight ID when the check started.
+    next_id: u64,
     /// The number of completed messages when the check started.
     completed: u64,
     /// The highest known stream sequence when the check started.
@@ -114,6 +123,9 @@ pub(super) struct PublishSession {
     was_up: bool,
     /// A stream check has failed since then.
     was_interrupted: bool,
+    /// The stream is behind a leaf node.
+    is_remote: bool,
+    upload: Option<Upload>,
     /// The stream's message size limit in bytes, including headers, as of the latest check.
     pub(super) max_message: usize,
     /// Maps requests that got a "no responders" status to the latest check at that time. A later check determines the
@@ -140,32 +152,33 @@ pub(super) struct SessionInputs {
 }
 
 impl PublishSession {
-    /// Runs until the connection ends, and completes every request before returning. Updates `limits` with what was
+    /// Runs until the connection ends, and completes every request before returning. Updates `memory` with what was
     /// learned on this connection.
     pub(super) async fn run(
         client: Client,
         owner: StateReporter,
         settings: Arc<PublishSettings>,
         mut inputs: SessionInputs,
-        limits: &mut ProtocolLimits,
-        failed_reads: FailedReads,
+        memory: &mut SessionMemory,
     ) -> SessionEnd {
         let inbox = format!("{}.", client.new_inbox());
         let subscribed = client.subscribe(format!("{inbox}*")).await;
         let announced = client.subscribe(format!("{STREAM_CREATED}{}", settings.stream.name)).await;
-        let denials = inputs.events.permission_errors.clone();
-        let api = Api::new(client.clone(), denials, &settings.stream.domain, &settings.stream.name);
-        let read_context = ReadContext::with_failed_reads(api, settings.nats.clone(), failed_reads);
-        let mut session = Self::new(read_context, owner, settings, inbox, std::mem::take(limits));
+        let api = Api::new(client.clone(), &inputs.events, &settings.stream.domain, &settings.stream.name);
+        let read_context = ReadContext::with_failed_reads(api, settings.nats.clone(), memory.failed_reads.clone());
+        let mut session = Self::new(read_context, owner, settings, inbox, std::mem::take(&mut memory.limits));
+        session.pipeline.uploads = std::mem::take(&mut memory.uploads);
         let end = match (subscribed, announced) {
             (Ok(mut acks), Ok(mut creations)) => session.event_loop(&mut inputs, &mut acks, &mut creations).await,
             (Err(error), _) | (_, Err(error)) => SessionEnd::Lost { reason: error.to_string() },
         };
         if let SessionEnd::Lost { reason } = &end {
             session.pipeline.record_connection_loss(SizeLimit::from_server_error(reason));
+            session.record_interrupted_upload(Instant::now());
         }
         session.close(&mut inputs.commands, &end).await;
-        *limits = std::mem::take(&mut session.pipeline.limits);
+        memory.limits = std::mem::take(&mut session.pipeline.limits);
+        memory.uploads = std::mem::take(&mut session.pipeline.uploads);
         end
     }
 
@@ -196,6 +209,8 @@ impl PublishSession {
             has_seen_advisory: false,
             was_up: false,
             was_interrupted: false,
+            is_remote: false,
+            upload: None,
             max_message: 0,
             no_responders: HashMap::default(),
             unconfirmed_acks: Vec::new(),
@@ -265,11 +280,12 @@ impl PublishSession {
     /// Performs the work that follows every wake-up. Returns `Some` if the session ends.
     async fn finish_turn(&mut self, inputs: &mut SessionInputs) -> Option<SessionEnd> {
         let now = Instant::now();
-        if matches!(self.client.connection_state(), async_nats::connection::State::Disconnected) {
+        if !self.read_context.api.is_open() {
             return Some(self.lost());
         }
+        self.track_upload(now);
         // Expire before sending, because this process may have been suspended until after its lease ran out.
-        let expired = self.pipeline.expire(now, self.health.last_ack());
+        let expired = self.pipeline.expire(now, self.waiting_since(now));
         if expired > 0 {
             self.on_ack_timeouts(expired, now);
         }
@@ -293,6 +309,32 @@ impl PublishSession {
         (is_done || deadline <= now).then_some(end)
     }
 
+    /// Returns the time from which `ack_wait` counts for a request that may still be queued.
+    fn waiting_since(&self, now: Instant) -> Instant {
+        self.read_context.api.link.free_since(self.health.last_ack(), now)
+    }
+
+    /// Reports the beginning and the end of an upload to the connection's monitor.
+    fn track_upload(&mut self, now: Instant) {
+        let upload = self.pipeline.upload(self.health.last_ack(), now);
+        if std::mem::replace(&mut self.upload, upload) == upload {
+            return;
+        }
+        let link = &self.read_context.api.link;
+        let Some(Upload { bytes, .. }) = upload else { return link.end_upload(now) };
+        let ping_interval = self.settings.nats.ping_interval;
+        link.begin_upload(self.pipeline.uploads.allowance(bytes, ping_interval, self.is_remote, now), now);
+        // The response shows that the upload has ended, also if the server ignores the message.
+        self.checks.request();
+    }
+
+    fn record_interrupted_upload(&mut self, now: Instant) {
+        if let Some(Upload { bytes, .. }) = self.upload.take() {
+            self.read_context.api.link.end_upload(now);
+            self.pipeline.uploads.on_interrupted(bytes, now);
+        }
+    }
+
     /// Passes on the end of the stream now and then. See [`StateReporter::raise_last_seq`].
     fn report_stream_end(&mut self) {
         const STEP: u64 = 1_024;
@@ -310,7 +352,7 @@ impl PublishSession {
 
     fn next_wake(&self) -> Instant {
         let now = Instant::now();
-        let expiry = self.pipeline.next_expiry(self.health.last_ack());
+        let expiry = self.pipeline.next_expiry(self.waiting_since(now));
         let due = [expiry, self.pipeline.throttle.next_change(), self.next_check(now), self.drain_deadline];
         due.into_iter().flatten().fold(now + CONNECTION_CHECK_INTERVAL, Instant::min)
     }
@@ -431,6 +473,7 @@ impl PublishSession {
             return;
         }
         let number = self.checks.begin(self.state, now);
+        let next_id = self.pipeline.next_id();
         let completed = self.pipeline.settled();
         let known_seq = self.validator.highest_known_seq();
         let is_publishing = self.state == SessionState::Up;
@@ -439,14 +482,16 @@ impl PublishSession {
         let pause = self.reporter.pause_probe();
         self.tasks.push(Box::pin(async move {
             let result = stream_setup::check_stream(&context.api, &settings, is_publishing, &pause).await;
-            TaskResult::StreamChecked(Box::new(StreamCheck { number, completed, known_seq, result }))
+            TaskResult::StreamChecked(Box::new(StreamCheck { number, next_id, completed, known_seq, result }))
         }));
     }
 
-    fn on_stream_check(&mut self, StreamCheck { number, completed, known_seq, result }: StreamCheck) {
+    fn on_stream_check(&mut self, StreamCheck { number, next_id, completed, known_seq, result }: StreamCheck) {
         self.awaited_check.take_if(|awaited| *awaited <= number);
-        if !self.checks.end(number, result.is_ok()) {
-            return;
+        self.checks.end();
+        if let Ok(view) = &result {
+            self.pipeline.mark_received(next_id);
+            self.is_remote = view.is_remote;
         }
         match result {
             Ok(view)
@@ -518,6 +563,9 @@ impl PublishSession {
     fn on_ack_timeouts(&mut self, expired: usize, now: Instant) {
         self.checks.request();
         self.reporter.count_ack_timeouts(expired);
+        if self.upload.is_some_and(|upload| self.pipeline.in_flight_mut(upload.id).is_none()) {
+            self.record_interrupted_upload(now);
+        }
         let wait = self.settings.ack_wait;
         let has_responded_since_outage = self.health.is_on_probation();
         if self.state == SessionState::Up && self.health.on_ack_timeout(now, wait) {

@@ -6,22 +6,7 @@ use tokio::time::Instant;
 
 use crate::limits;
 use crate::nats::stream_setup::StreamSize;
-
-/// The interval between stream checks while publishing works, which detect configuration changes.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-
-/// The limit on concurrent checks during an outage. This many can start before the first one times out.
-const MAX_CONCURRENT_CHECKS: usize = 8;
-
-/// The shortest interval between checks, since every event may request one.
-const MIN_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The shortest interval between checks while an ack awaits validation.
-const MIN_INTERVAL_FOR_ACKS: Duration = Duration::from_millis(2);
-
-/// How long to wait before retrying a full stream whose size has not changed. Space can also be freed elsewhere, in
-/// another stream of the account or on the disk.
-const FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
+use crate::nats::timers::{ACK_CHECK_INTERVAL, FULL_RETRY_DELAY, MIN_STREAM_CHECK_INTERVAL, STREAM_CHECK_INTERVAL};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SessionState {
@@ -33,19 +18,15 @@ pub(super) enum SessionState {
     Draining,
 }
 
-/// Schedules stream checks, which are numbered from 1 in the order in which they start.
+/// Schedules stream checks, which run one at a time and are numbered from 1.
 #[derive(Default)]
 pub(super) struct CheckSchedule {
     /// The number of the latest check.
     last: u64,
     last_started: Option<Instant>,
-    /// During an outage checks may overlap, because a stream without a leader does not respond, while a new leader
-    /// responds immediately.
-    in_progress: usize,
+    is_running: bool,
     /// The latest check that started while publishing worked.
     last_healthy: u64,
-    /// The latest check that succeeded.
-    last_successful: u64,
     requested: bool,
 }
 
@@ -61,24 +42,22 @@ impl CheckSchedule {
 
     /// Returns when the next check is due, or `None` if a running check must finish first.
     pub(super) fn due(&self, state: SessionState, has_unconfirmed_acks: bool, now: Instant) -> Option<Instant> {
-        let (limit, default_interval) = match state {
-            SessionState::New | SessionState::Unusable => {
-                (MAX_CONCURRENT_CHECKS, limits::probe_interval(self.last - self.last_healthy))
-            }
-            SessionState::Up | SessionState::Draining => (1, REFRESH_INTERVAL),
+        let default_interval = match state {
+            SessionState::New | SessionState::Unusable => limits::probe_interval(self.last - self.last_healthy),
+            SessionState::Up | SessionState::Draining => STREAM_CHECK_INTERVAL,
         };
         let interval = match (has_unconfirmed_acks, self.requested) {
-            (true, _) => MIN_INTERVAL_FOR_ACKS,
-            (false, true) => MIN_INTERVAL,
+            (true, _) => ACK_CHECK_INTERVAL,
+            (false, true) => MIN_STREAM_CHECK_INTERVAL,
             (false, false) => default_interval,
         };
-        (self.in_progress < limit).then(|| self.last_started.map_or(now, |started| started + interval))
+        (!self.is_running).then(|| self.last_started.map_or(now, |started| started + interval))
     }
 
     pub(super) fn begin(&mut self, state: SessionState, now: Instant) -> u64 {
         self.requested = false;
         self.last_started = Some(now);
-        self.in_progress += 1;
+        self.is_running = true;
         self.last += 1;
         if state == SessionState::Up {
             self.last_healthy = self.last;
@@ -86,14 +65,8 @@ impl CheckSchedule {
         self.last
     }
 
-    /// Records the end of a check. Returns `false` if its result is stale because a later check has already succeeded.
-    pub(super) fn end(&mut self, number: u64, succeeded: bool) -> bool {
-        self.in_progress -= 1;
-        let is_current = number >= self.last_successful;
-        if is_current && succeeded {
-            self.last_successful = number;
-        }
-        is_current
+    pub(super) fn end(&mut self) {
+        self.is_running = false;
     }
 }
 
@@ -205,19 +178,18 @@ mod tests {
     }
 
     #[test]
-    fn checks_overlap_only_during_an_outage() {
+    fn checks_never_overlap() {
         let mut checks = CheckSchedule::default();
         let now = Instant::now();
         assert_eq!(checks.due(SessionState::New, false, now), Some(now));
         checks.begin(SessionState::New, now);
-        assert_eq!(checks.due(SessionState::New, false, now), Some(now + limits::PROBE_INTERVAL));
+        assert_eq!(checks.due(SessionState::New, false, now), None);
         assert_eq!(checks.due(SessionState::Up, false, now), None);
-        checks.begin(SessionState::New, now);
-        assert!(checks.end(2, true));
-        assert!(!checks.end(1, true), "a later check has succeeded");
+        checks.end();
+        assert_eq!(checks.due(SessionState::New, false, now), Some(now + limits::PROBE_INTERVAL));
         checks.request();
-        assert_eq!(checks.due(SessionState::Up, false, now), Some(now + MIN_INTERVAL));
-        assert_eq!(checks.due(SessionState::Up, true, now), Some(now + MIN_INTERVAL_FOR_ACKS));
+        assert_eq!(checks.due(SessionState::Up, false, now), Some(now + MIN_STREAM_CHECK_INTERVAL));
+        assert_eq!(checks.due(SessionState::Up, true, now), Some(now + ACK_CHECK_INTERVAL));
         checks.last = 240;
         checks.requested = false;
         assert_eq!(

@@ -3,18 +3,13 @@
 //! At full speed, a backlog occupies the cores and the disk that the opening needs, and the file's first message would
 //! wait at the server behind a full window.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
+use crate::nats::timers::{THROTTLE_INTERVAL, THROTTLE_TIME};
 use outboxd_event::limits::PUBLISH_WINDOW;
 
-/// How long [`Throttle::engage`] lasts.
-const THROTTLE_TIME: Duration = Duration::from_millis(50);
-
-/// While throttled, at most this many messages are in flight, and at most as many are sent per interval.
+/// While throttled, at most this many messages are in flight, and at most as many are sent per [`THROTTLE_INTERVAL`].
 const BURST: u64 = 64;
-const INTERVAL: Duration = Duration::from_millis(5);
 
 /// Which senders may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +42,7 @@ impl Throttle {
         let (end, limit) = self.interval.get_or_insert((now, sent));
         if *end <= now {
             // An atomic batch can overshoot the limit, and then uses up the next intervals too.
-            *end = now + INTERVAL;
+            *end = now + THROTTLE_INTERVAL;
             *limit = sent.min(*limit) + BURST;
         }
         if sent < *limit && in_flight < BURST { Admission::All } else { Admission::NoBacklogs }
@@ -80,9 +75,13 @@ mod tests {
         throttle.engage(start);
         assert_eq!(throttle.admit(500, 0, start), Admission::All);
         assert_eq!(throttle.admit(500 + BURST, 0, start), Admission::NoBacklogs, "although all are acked");
-        assert_eq!(throttle.next_change(), Some(start + INTERVAL));
-        assert_eq!(throttle.admit(500 + BURST, BURST, start + INTERVAL), Admission::NoBacklogs, "none is acked");
-        assert_eq!(throttle.admit(500 + BURST, 0, start + INTERVAL), Admission::All);
+        assert_eq!(throttle.next_change(), Some(start + THROTTLE_INTERVAL));
+        assert_eq!(
+            throttle.admit(500 + BURST, BURST, start + THROTTLE_INTERVAL),
+            Admission::NoBacklogs,
+            "none is acked"
+        );
+        assert_eq!(throttle.admit(500 + BURST, 0, start + THROTTLE_INTERVAL), Admission::All);
 
         assert_eq!(throttle.admit(5_000, BURST, start + THROTTLE_TIME), Admission::All);
         assert_eq!(throttle.next_change(), None);
@@ -94,7 +93,7 @@ mod tests {
         let start = Instant::now();
         throttle.engage(start);
         assert_eq!(throttle.admit(0, 0, start), Admission::All);
-        let later = [1, 2, 3].map(|intervals| throttle.admit(3 * BURST, 0, start + INTERVAL * intervals));
+        let later = [1, 2, 3].map(|intervals| throttle.admit(3 * BURST, 0, start + THROTTLE_INTERVAL * intervals));
         assert_eq!(later, [Admission::NoBacklogs, Admission::NoBacklogs, Admission::All]);
     }
 }

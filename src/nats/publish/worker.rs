@@ -15,14 +15,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Nats;
 use crate::nats::connect::{ClientEvents, probe};
-use crate::nats::publish::session::{PublishSession, SessionCommand, SessionInputs};
+use crate::nats::publish::session::{PublishSession, SessionCommand, SessionInputs, SessionMemory};
 use crate::nats::read::FailedReads;
 use crate::nats::reconnect::{self, ConnectionHandler, SessionEnd, Shutdown};
 use crate::nats::stream_setup::{StreamFinding, StreamView};
 use crate::nats::{PauseProbe, PublishSettings};
 use crate::ports::{Clock, ConnectionState, StreamCapabilities};
 use outboxd_event::Millis;
-use outboxd_event::jetstream::protocol_limits::ProtocolLimits;
 
 /// Receives the result of the first stream check of a worker that is trying to take over.
 pub(in crate::nats) type TakeoverSender = oneshot::Sender<Result<(), String>>;
@@ -309,20 +308,15 @@ impl PublishWorker {
             slot.session = None;
         }
         let stop = Shutdown::new();
-        let failed_reads = FailedReads::default();
-        let thread = Self { settings: settings.clone(), failed_reads: failed_reads.clone(), abort: stop.clone() };
+        let memory = SessionMemory::default();
+        let thread =
+            Self { settings: settings.clone(), failed_reads: memory.failed_reads.clone(), abort: stop.clone() };
         let (session, _) = mpsc::unbounded_channel();
         let takeover = Arc::new(Mutex::new(takeover));
         let may_refill = settings.stream.refill;
         let reporter =
             StateReporter { shared: shared.clone(), worker_id, generation: 0, session, may_refill, takeover };
-        let mut handler = PublishHandler {
-            reporter,
-            settings,
-            drain: stop.drain.clone(),
-            limits: ProtocolLimits::default(),
-            failed_reads,
-        };
+        let mut handler = PublishHandler { reporter, settings, drain: stop.drain.clone(), memory };
         std::thread::Builder::new().name("outboxd-nats".into()).spawn(move || {
             reconnect::run(&mut handler, &stop, None);
             handler.report_down(STOPPED.into());
@@ -355,8 +349,7 @@ struct PublishHandler {
     reporter: StateReporter,
     settings: Arc<PublishSettings>,
     drain: CancellationToken,
-    limits: ProtocolLimits,
-    failed_reads: FailedReads,
+    memory: SessionMemory,
 }
 
 impl ConnectionHandler for PublishHandler {
@@ -370,26 +363,17 @@ impl ConnectionHandler for PublishHandler {
     }
 
     async fn run(&mut self, client: Client, events: ClientEvents) -> SessionEnd {
-        if let Some(probe) = self.limits.next_probe() {
+        if let Some(probe) = self.memory.limits.next_probe() {
             let result = probe::run(client, events, probe).await;
             tracing::debug!(target: "outboxd::nats", ?probe, ?result, "probed a size limit of the server");
-            self.limits.record(probe, result);
+            self.memory.limits.record(probe, result);
             return SessionEnd::Reconnect;
         }
         let (session, commands) = mpsc::unbounded_channel();
         self.reporter.session = session;
         self.reporter.generation = self.reporter.shared.generation.fetch_add(1, Ordering::Relaxed) + 1;
         let inputs = SessionInputs { commands, events, drain: self.drain.clone() };
-        let failed_reads = self.failed_reads.clone();
-        PublishSession::run(
-            client,
-            self.reporter.clone(),
-            self.settings.clone(),
-            inputs,
-            &mut self.limits,
-            failed_reads,
-        )
-        .await
+        PublishSession::run(client, self.reporter.clone(), self.settings.clone(), inputs, &mut self.memory).await
     }
 
     fn report_down(&self, reason: String) {

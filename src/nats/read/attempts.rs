@@ -8,7 +8,7 @@ use super::consumer::Content;
 use super::failed_reads::{Cause, Failure, ReadTarget};
 use super::page::{ALL_SUBJECTS, PageRead, StreamEntry};
 use super::{ReplicaRead, StreamReader};
-use crate::nats::api::{MAX_LOSSES, RequestError};
+use crate::nats::api::{Level, Recovery, RequestError, recovery};
 use outboxd_event::link;
 
 /// One attempt at a read. Records a failure also if the caller notices the end of the connection first, and drops it.
@@ -35,10 +35,9 @@ impl<'a, F: Fn() -> ReadTarget> Attempt<'a, F> {
     /// Records the attempt if it got no response.
     async fn end(mut self, error: Option<&RequestError>) -> Retry {
         let Some(began) = self.began.take() else { return Retry::No };
-        let (failure, retry) = match error {
-            Some(RequestError::Disconnected { .. }) => (Failure::DISCONNECTED, Retry::No),
-            Some(RequestError::Lost { what }) => (self.reader.diagnose_loss(what, 1).await, Retry::Now),
-            Some(RequestError::Dropped { what }) => (self.reader.diagnose_loss(what, MAX_LOSSES).await, Retry::Now),
+        let (failure, retry) = match error.map(|error| recovery(Level::Read, error)) {
+            Some(Recovery::RecordInterruption) => (Failure::DISCONNECTED, Retry::No),
+            Some(Recovery::Repeat { what, losses }) => (self.reader.diagnose_loss(what, losses).await, Retry::Now),
             _ => return Retry::No,
         };
         self.record(failure, began);

@@ -4,7 +4,6 @@
 //! its messages does not prove the end of the stream.
 
 use std::pin::pin;
-use std::time::Duration;
 
 use async_nats::Message;
 use bytes::Bytes;
@@ -15,16 +14,12 @@ use serde_json::json;
 
 use super::page::{ALL_SUBJECTS, PageRead, StreamEntry, stored_headers};
 use super::route::MAX_SUBJECT_LEN;
-use crate::nats::api::{Api, Measurement, RequestError, RequestKind, nanos};
+use crate::nats::api::{Api, CONSUMER_CREATE, Measurement, RequestError, RequestKind, nanos};
+use crate::nats::timers::TEMPORARY_CONSUMER_TTL;
 use outboxd_event::jetstream::inbound::InboundMessage;
 
-pub(super) const CREATE: &str = "CONSUMER.CREATE";
 pub(super) const NEXT: &str = "CONSUMER.MSG.NEXT";
 const DELETE: &str = "CONSUMER.DELETE";
-
-/// The server removes a consumer that we could not delete after this time. The pull must arrive earlier, also on a slow
-/// link.
-const INACTIVE_THRESHOLD: Duration = Duration::from_secs(15);
 
 /// The size of the omitted payload, appended by the server.
 const PAYLOAD_SIZE: &str = "Nats-Msg-Size";
@@ -69,11 +64,11 @@ impl TemporaryConsumer {
             "ack_policy": "none",
             "num_replicas": 1,
             "mem_storage": true,
-            "inactive_threshold": nanos(INACTIVE_THRESHOLD),
+            "inactive_threshold": nanos(TEMPORARY_CONSUMER_TTL),
         });
         let request = json!({ "stream_name": api.stream, "config": config }).to_string();
-        let subject = format!("{}.{name}", api.subject(CREATE));
-        let CreateResponse { num_pending, config } = api.request(CREATE, subject, request.into()).await?;
+        let subject = format!("{}.{name}", api.subject(CONSUMER_CREATE));
+        let CreateResponse { num_pending, config } = api.request(CONSUMER_CREATE, subject, request.into()).await?;
         let pending = usize::try_from(num_pending).unwrap_or(usize::MAX);
         let available = if config.max_batch > 0 { pending.min(config.max_batch) } else { pending };
         Ok(Self { name, content, available })

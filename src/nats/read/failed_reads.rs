@@ -15,20 +15,17 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::history::RETRY_INTERVAL;
 use super::page::ALL_SUBJECTS;
 use crate::nats::api::MAX_LOSSES;
+use crate::nats::timers::{FIRST_SUSPENSION, MAX_SUSPENSION, REFUSAL_RETRY_INTERVAL};
 use outboxd_event::backoff::doubled;
 
 /// How many failed reads are remembered. The oldest one is forgotten first.
 const CAPACITY: usize = 256;
-
-/// The first suspension of an interrupted read.
-const FIRST_SUSPENSION: Duration = Duration::from_secs(4);
 
 /// What a read asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +42,7 @@ impl ReadTarget {
     pub(super) fn describe_interruptions(&self) -> String {
         format!(
             "the connection keeps ending while {self} is read; unless the link recovers, allow temporary consumers, or \
-             raise nats.ping_interval and the server's write_deadline: see \"A remote server\" in docs/operations.md"
+             raise write_deadline in the NATS server's configuration: see \"A remote server\" in docs/operations.md"
         )
     }
 }
@@ -153,8 +150,8 @@ impl FailedRead {
     fn is_suspended(&self, now: Instant) -> bool {
         let Some(further_losses) = self.losses.checked_sub(MAX_LOSSES) else { return false };
         let duration = match self.cause {
-            Cause::Interrupted => doubled(FIRST_SUSPENSION, further_losses, RETRY_INTERVAL),
-            Cause::Ignored => RETRY_INTERVAL,
+            Cause::Interrupted => doubled(FIRST_SUSPENSION, further_losses, MAX_SUSPENSION),
+            Cause::Ignored => REFUSAL_RETRY_INTERVAL,
         };
         now < self.at + duration
     }
@@ -169,6 +166,8 @@ impl FailedRead {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     const IGNORED: Failure = Failure { cause: Cause::Ignored, losses: 1 };

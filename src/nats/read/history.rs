@@ -1,9 +1,8 @@
 //! What the reads on one connection have learned about the stream and the server. The caller supplies the time.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-/// How long to wait before repeating a request that was refused.
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+use crate::nats::timers::REFUSAL_RETRY_INTERVAL;
 
 #[derive(Debug, Default)]
 pub(super) struct ReadHistory {
@@ -21,7 +20,7 @@ impl ReadHistory {
 
     /// Returns the reason for a recent rejection, during which no temporary consumer should be requested.
     pub(super) fn refusal(&self, now: Instant) -> Option<&str> {
-        self.refusal.as_ref().filter(|(at, _)| now < *at + RETRY_INTERVAL).map(|(_, reason)| reason.as_str())
+        self.refusal.as_ref().filter(|(at, _)| now < *at + REFUSAL_RETRY_INTERVAL).map(|(_, reason)| reason.as_str())
     }
 }
 
@@ -35,7 +34,7 @@ mod tests {
         let now = Instant::now();
         assert!(history.on_consumer_rejected("denied".into(), now));
         assert_eq!(history.refusal(now), Some("denied"));
-        assert_eq!(history.refusal(now + RETRY_INTERVAL), None);
-        assert!(!history.on_consumer_rejected("denied".into(), now + RETRY_INTERVAL));
+        assert_eq!(history.refusal(now + REFUSAL_RETRY_INTERVAL), None);
+        assert!(!history.on_consumer_rejected("denied".into(), now + REFUSAL_RETRY_INTERVAL));
     }
 }

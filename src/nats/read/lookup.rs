@@ -4,27 +4,19 @@
 //! was lost is stored. The `StreamSearch` state machine in `outboxd_event` decides what a lookup reads.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 
 use crate::nats::api::RequestError;
 use crate::nats::read::{CONCURRENCY, ReadContext, StreamEntry, StreamReader, msg_id};
+use crate::nats::timers::{INDEX_IDLE_TIMEOUT, LOOKUP_PROGRESS_INTERVAL, LOOKUP_SUBJECTS_TIMEOUT};
 use crate::ports::{LookupError, LookupRequest, LookupResponse, LookupResult};
 use outboxd_event::jetstream::ack::MessageComparison;
 use outboxd_event::jetstream::head::MessageHead;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::search::{MessageLocation, SearchIndex, SearchStep, StreamSearch};
-
-/// How often a long lookup logs its progress.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
-
-/// How long the expected subjects are tried before the scan.
-const SUBJECTS_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// An index that was not used for this long is discarded.
-const INDEX_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// If more messages than this remain to be read, the expected subjects are tried first.
 const LONG_SCAN: u64 = 20_000;
@@ -134,7 +126,7 @@ async fn run(
                 drop(guard);
                 may_try_subjects = false;
                 // Only a shortcut: it must leave time for the scan, which also finds whatever this misses.
-                let _ = tokio::time::timeout(SUBJECTS_TIMEOUT, try_subjects(reader, search)).await;
+                let _ = tokio::time::timeout(LOOKUP_SUBJECTS_TIMEOUT, try_subjects(reader, search)).await;
             }
             SearchStep::Scan(gap) => {
                 index.lock().clear_if_full();
@@ -147,7 +139,7 @@ async fn run(
                 };
                 let next = reader.page_of_headers(gap.clone(), on_entry).await?;
                 index.lock().cover(*gap.start()..next);
-                if logged_at.elapsed() >= PROGRESS_INTERVAL {
+                if logged_at.elapsed() >= LOOKUP_PROGRESS_INTERVAL {
                     logged_at = Instant::now();
                     let stream = &reader.context.api.stream;
                     let last_seq = reader.info.state.last_seq;

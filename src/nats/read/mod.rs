@@ -30,16 +30,17 @@ pub(crate) mod verify;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 
 use crate::config::Nats;
-use crate::nats::api::{Api, RequestError, StreamInfo};
+use crate::nats::api::{Api, Level, Recovery, RequestError, StreamInfo, recovery};
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::lookup::LookupState;
+use crate::nats::timers::{INFO_CACHE_TTL, REPLICA_RETRY_DELAY};
 use connection::{ReadConnection, SharedConnection};
 use consumer::{Content, TemporaryConsumer};
 pub(super) use failed_reads::FailedReads;
@@ -76,15 +77,6 @@ const DIRECT_ATTEMPTS: usize = 4;
 /// Multiplies the number of attempts for a message that is expected to exist.
 const EXPECTED_MESSAGE_FACTOR: usize = 4;
 
-/// The delay between attempts, which lets a lagging replica catch up.
-const REPLICA_RETRY_DELAY: Duration = Duration::from_millis(25);
-
-/// How long [`StreamReader::open_cached`] reuses a `STREAM.INFO`.
-const INFO_CACHE_TTL: Duration = Duration::from_secs(5);
-
-/// The error code of a cluster that has no leader at the moment.
-const CLUSTER_UNAVAILABLE: u32 = 10_008;
-
 /// State shared by the readers of one stream on one connection.
 pub(super) struct ReadContext {
     pub(super) api: Api,
@@ -113,7 +105,7 @@ impl ReadContext {
 impl Inspector {
     /// Returns a reader for a stream, or `None` if the stream does not exist.
     pub(super) async fn reader(&self, stream: &str, domain: &str) -> Result<Option<StreamReader>, StreamReadError> {
-        let api = Api::new(self.client.clone(), self.permission_errors.clone(), domain, stream);
+        let api = self.api_of(domain, stream);
         let info = api
             .find_stream()
             .await
@@ -338,13 +330,12 @@ impl StreamReader {
             (ReplicaRead::Consumer(self.content), page.remaining() > LONG_RANGE),
         ];
         for (method, _) in methods.into_iter().filter(|(_, is_worthwhile)| *is_worthwhile) {
-            // These methods are only optimisations. The leader serves whatever they cannot.
-            match self.attempt(method, page).await {
-                None | Some(Ok(())) => {}
-                Some(Err(error @ RequestError::Timeout { .. })) => return Err(error),
-                // The cause is an unparsable message, which the leader can serve, or the link.
-                Some(Err(RequestError::Disconnected { .. })) => {}
-                Some(Err(error)) => self.disable(method, &error),
+            if let Some(Err(error)) = self.attempt(method, page).await {
+                match recovery(Level::Shortcut, &error) {
+                    Recovery::NextMethod => {}
+                    Recovery::DisableMethod => self.disable(method, &error),
+                    _ => return Err(error),
+                }
             }
             if page.next > start {
                 return Ok(());
@@ -372,33 +363,32 @@ impl StreamReader {
         let should_exist = page.filter == ALL_SUBJECTS && state.messages > 0 && start <= state.last_seq;
         let attempts = if matches!(method, ReplicaRead::Direct) { DIRECT_ATTEMPTS } else { 1 };
         let mut attempts = if should_exist { attempts * EXPECTED_MESSAGE_FACTOR } else { attempts };
-        let mut unanswered = false;
+        let mut has_checked_leader = false;
         loop {
             let Some(result) = self.attempt(method, page).await else { return Ok(false) };
-            match result {
-                _ if page.next > start => break,
+            let error = match result {
+                _ if page.next > start => return Ok(true),
                 Ok(()) if attempts > 1 => {
                     attempts -= 1;
                     tokio::time::sleep(REPLICA_RETRY_DELAY).await;
+                    continue;
                 }
-                Ok(()) | Err(RequestError::Disconnected { .. }) => break,
-                Err(error) if error.code() == CLUSTER_UNAVAILABLE => return Err(error),
-                // Either the leaf node connection is down or the hub blocks this request. `STREAM.INFO` shows which.
-                Err(RequestError::NoResponders { .. }) if !unanswered => {
+                Ok(()) => return Ok(true),
+                Err(error) => error,
+            };
+            match recovery(Level::Replica { has_checked_leader }, &error) {
+                Recovery::CheckLeader => {
                     self.context.api.stream_info().await?;
-                    unanswered = true;
+                    has_checked_leader = true;
                 }
-                Err(error @ (RequestError::Timeout { .. } | RequestError::Lost { .. } | RequestError::NoLeader)) => {
-                    return Err(error);
-                }
-                Err(error @ RequestError::Dropped { what }) if what != consumer::CREATE => return Err(error),
-                Err(error) => {
+                Recovery::NextMethod => return Ok(true),
+                Recovery::DisableMethod => {
                     self.disable(method, &error);
                     return Ok(false);
                 }
+                _ => return Err(error),
             }
         }
-        Ok(true)
     }
 
     /// Makes one attempt. Returns `None` if the method is known to be unavailable.

@@ -106,7 +106,7 @@ fn settings_that_invalidate_acks_are_fatal() {
     assert_eq!(findings(|i| i.config.no_ack = true), [(Fatal, "no_ack")]);
     assert_eq!(findings(|i| i.config.sealed = true), [(Fatal, "sealed")]);
     assert_eq!(findings(|i| i.config.subjects = vec!["orders.>".into()]), [(Fatal, "subjects")]);
-    assert_eq!(findings(|i| i.config.mirror = Some(json!({"name": "E"}))), [(Fatal, "mirror")]);
+    assert_eq!(findings(|i| i.config.mirror = Some(serde::de::IgnoredAny)), [(Fatal, "mirror")]);
     assert_eq!(findings(|i| i.config.allow_msg_counter = true), [(Fatal, "allow_msg_counter")]);
 }
 
@@ -130,7 +130,10 @@ fn settings_that_weaken_guarantees_are_warnings() {
     assert_eq!(findings(|i| i.config.persist_mode = "default".into()), []);
     assert_eq!(findings(|i| i.config.discard = "old".into()), [(Warning, "discard")]);
     assert_eq!(findings(|i| i.config.max_msgs_per_subject = 1), [(Warning, "max_msgs_per_subject")]);
-    assert_eq!(findings(|i| i.config.subject_transform = Some(json!({}))), [(Warning, "subject_transform")]);
+    assert_eq!(
+        findings(|i| i.config.subject_transform = Some(serde::de::IgnoredAny)),
+        [(Warning, "subject_transform")]
+    );
     // The window must exceed the 30 s lease plus twice the 5 s `ack_wait`.
     assert_eq!(findings(|i| i.config.duplicate_window = 40_000_000_000), [(Warning, "duplicate_window")]);
     assert_eq!(findings(|i| i.config.duplicate_window = 40_000_000_001), []);

@@ -13,7 +13,7 @@ impl PullSession<'_> {
     /// run dry before its end, so that the next session finds out whether the stream still has its last messages.
     pub(super) async fn follow_replay_when_idle(&mut self, history: &mut SessionHistory) -> StepResult {
         // The inbox compares its open batches with the replay itself.
-        if !self.batches.is_idle() {
+        if self.batches.unacked() > 0 {
             return Ok(());
         }
         let has_advanced = self.ready.replay.as_ref().is_some_and(|replay| self.ready.after > replay.cursor);

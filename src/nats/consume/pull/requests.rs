@@ -1,21 +1,13 @@
 //! Sizes and schedules pull requests so that they stay within the limits of the consumer and of the link. Performs no
 //! I/O.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::window::PullWindow;
 use crate::nats::api::nanos;
 use crate::nats::consume::plan::PullLimits;
-
-/// The longest expiry of a pull request. A revoked pull permission is only noticed at the next request.
-const MAX_EXPIRES: Duration = Duration::from_secs(20);
-/// Longest interval between the idle heartbeats of a request.
-const MAX_HEARTBEAT: Duration = Duration::from_secs(5);
-/// Shortest interval between requests that the server ends before they are filled.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+use crate::nats::timers::{MAX_HEARTBEAT_INTERVAL, MAX_PULL_EXPIRY, PULL_RETRY_INTERVAL};
 
 /// No request is added while this many full ones are open, which is far below the server's default `max_waiting`.
 const MAX_OPEN_REQUESTS: usize = 8;
@@ -23,9 +15,34 @@ const MAX_OPEN_REQUESTS: usize = 8;
 /// One pull request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PullRequest {
-    /// The last tokens of the reply subject, which identify the request in [`PullRequests::on_rejected`].
+    /// The last tokens of the reply subject, with which a status refers to the request.
     pub(super) tag: String,
     pub(super) body: Value,
+}
+
+/// What a status says about the request that it ends.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Remainder<'a> {
+    pub(super) tag: &'a str,
+    /// The messages and the bytes that the request has not used.
+    pub(super) messages: Option<usize>,
+    pub(super) bytes: Option<usize>,
+}
+
+/// The contents of [`PullRequest::tag`].
+struct Tag {
+    generation: u64,
+    series: u64,
+    count: usize,
+}
+
+impl Tag {
+    fn parse(tag: &str) -> Option<Self> {
+        let mut tokens = tag.split('.');
+        let generation = tokens.next()?.parse().ok()?;
+        let series = tokens.next()?.parse().ok()?;
+        Some(Self { generation, series, count: tokens.next()?.parse().ok()? })
+    }
 }
 
 /// The open pull requests of a session.
@@ -38,8 +55,13 @@ pub(super) struct PullRequests {
     window: PullWindow,
     /// Messages that were requested and have not arrived.
     credit: usize,
-    /// Bytes left of the open request, if there is exactly one and it has a byte limit.
+    /// The bytes that the open requests have left, if known. A request that uses exactly its bytes ends without a
+    /// status, so `credit` can be too high until this is zero.
     bytes_left: Option<usize>,
+    /// Grows with each request that is sent while no other is open.
+    series: u64,
+    /// The latest request may deliver a message that exceeds the window.
+    admits_large_message: bool,
     /// The next message is expected to exceed the byte limit of a request.
     oversized: bool,
     last_sent: Instant,
@@ -55,6 +77,8 @@ impl PullRequests {
             window,
             credit: 0,
             bytes_left: None,
+            series: 0,
+            admits_large_message: false,
             oversized: false,
             last_sent: now,
             not_before: now,
@@ -63,6 +87,16 @@ impl PullRequests {
 
     pub(super) fn is_open(&self) -> bool {
         self.credit > 0
+    }
+
+    /// Returns whether a message that exceeds the window may be on its way.
+    pub(super) fn may_deliver_large_message(&self) -> bool {
+        self.is_open() && self.admits_large_message
+    }
+
+    /// Records that a large message holds back the statuses, so that their absence does not end the open requests.
+    pub(super) fn on_link_busy(&mut self, now: Instant) {
+        self.last_sent = now;
     }
 
     /// The earliest time of the next request.
@@ -84,7 +118,7 @@ impl PullRequests {
     /// Returns the request to send, if one is due. `batch` is the batch size, and `collected` counts the messages not
     /// yet passed to the inbox.
     pub(super) fn next(&mut self, batch: usize, collected: usize, now: Instant) -> Option<PullRequest> {
-        if now.duration_since(self.last_sent) > MAX_EXPIRES + MAX_HEARTBEAT {
+        if now.duration_since(self.last_sent) > MAX_PULL_EXPIRY + MAX_HEARTBEAT_INTERVAL {
             // Every request has expired by now, even if its status message was lost.
             self.credit = 0;
             self.window.on_ended();
@@ -95,7 +129,7 @@ impl PullRequests {
             return None;
         }
         let count = capacity.min(size);
-        let expires = self.limits.expires().map_or(MAX_EXPIRES, |limit| limit.min(MAX_EXPIRES));
+        let expires = self.limits.expires().map_or(MAX_PULL_EXPIRY, |limit| limit.min(MAX_PULL_EXPIRY));
         // An oversized message would block all later ones. It is requested alone, without a byte limit.
         let max_bytes = match count {
             _ if self.oversized => None,
@@ -104,16 +138,21 @@ impl PullRequests {
             _ => Some(self.max_bytes().min(self.window.bytes())),
         };
         self.window.on_requested(self.credit, count, now);
-        self.bytes_left = if self.credit == 0 { max_bytes } else { None };
+        if self.credit == 0 {
+            self.series += 1;
+            self.bytes_left = Some(0);
+        }
+        self.bytes_left = self.bytes_left.zip(max_bytes).map(|(earlier, added)| earlier + added);
+        self.admits_large_message = count == 1;
         self.credit += count;
         self.last_sent = now;
         let body = json!({
             "batch": count,
             "max_bytes": max_bytes.unwrap_or(0),
             "expires": nanos(expires),
-            "idle_heartbeat": nanos(MAX_HEARTBEAT.min(expires / 2)),
+            "idle_heartbeat": nanos(MAX_HEARTBEAT_INTERVAL.min(expires / 2)),
         });
-        Some(PullRequest { tag: format!("{}.{count}", self.generation), body })
+        Some(PullRequest { tag: format!("{}.{}.{count}", self.generation, self.series), body })
     }
 
     /// Returns the size of a request, and the most messages that may be outstanding when it is sent.
@@ -124,8 +163,8 @@ impl PullRequests {
         let window = self.window.messages();
         let in_transit = self.window.in_transit();
         let wanted = batch.max(in_transit / 2).min(self.limits.batch().unwrap_or(usize::MAX));
-        // The server sends no status when it drops a request above `max_waiting`, or when a request uses exactly its
-        // bytes. Both can be accounted for only if requests do not overlap.
+        // The server sends no status when it drops a request above `max_waiting`, and a rejection does not say which
+        // bytes it returns. Both can be accounted for only if requests do not overlap.
         let may_overlap = self.limits.waiting().is_none() && self.limits.bytes().is_none();
         if !may_overlap {
             return (wanted.min(window), 0);
@@ -144,46 +183,63 @@ impl PullRequests {
     pub(super) fn on_delivered(&mut self, bytes: usize, pending: u64, now: Instant) {
         self.window.on_delivered(bytes, pending, now);
         self.oversized = bytes > self.max_bytes();
-        self.bytes_left = self.bytes_left.and_then(|left| left.checked_sub(bytes));
-        self.credit = if self.bytes_left == Some(0) { 0 } else { self.credit.saturating_sub(1) };
+        self.deduct(1, Some(bytes));
     }
 
-    /// Records that the server ended a request with `messages` remaining. `None` ends all open requests.
-    pub(super) fn on_ended(&mut self, messages: Option<usize>) {
-        self.release(messages);
+    /// Records that a request has delivered all of its messages.
+    pub(super) fn on_filled(&mut self, remainder: Remainder<'_>) {
+        self.release(Remainder { messages: Some(0), ..remainder });
+    }
+
+    /// Records that the server ended a request early. A remainder without messages ends all open requests.
+    pub(super) fn on_ended(&mut self, remainder: Remainder<'_>) {
+        self.release(remainder);
         self.window.on_ended();
-        self.not_before = self.last_sent + RETRY_INTERVAL;
+        self.not_before = self.last_sent + PULL_RETRY_INTERVAL;
     }
 
-    /// Records that the server ended a request because the next message exceeds its remaining `bytes`.
-    pub(super) fn on_out_of_bytes(&mut self, messages: Option<usize>, bytes: Option<usize>, now: Instant) {
-        self.release(messages);
-        self.window.on_out_of_bytes(bytes.unwrap_or(0), now);
-        self.oversized |= bytes.is_none_or(|left| left >= self.max_bytes());
+    /// Records that the server ended a request because the next message exceeds its remaining bytes.
+    pub(super) fn on_out_of_bytes(&mut self, remainder: Remainder<'_>, now: Instant) {
+        self.release(remainder);
+        self.window.on_out_of_bytes(remainder.bytes.unwrap_or(0), now);
+        self.oversized |= remainder.bytes.is_none_or(|left| left >= self.max_bytes());
     }
 
     /// Records that the server rejected the request with this tag. Returns whether it was made under the current
     /// limits.
     pub(super) fn on_rejected(&mut self, tag: &str) -> bool {
-        let parsed =
-            tag.split_once('.').and_then(|(generation, count)| generation.parse().ok().zip(count.parse().ok()));
-        self.on_ended(parsed.map(|(_, count)| count));
-        parsed.is_none_or(|(generation, _): (u64, usize)| generation == self.generation)
+        let parsed = Tag::parse(tag);
+        self.on_ended(Remainder { tag, messages: parsed.as_ref().map(|tag| tag.count), bytes: None });
+        parsed.is_none_or(|tag| tag.generation == self.generation)
     }
 
-    fn release(&mut self, messages: Option<usize>) {
-        self.credit = messages.map_or(0, |messages| self.credit.saturating_sub(messages));
+    fn release(&mut self, Remainder { tag, messages, bytes }: Remainder<'_>) {
+        // The requests of an earlier series no longer count.
+        if Tag::parse(tag).is_none_or(|tag| tag.series == self.series) {
+            self.deduct(messages.unwrap_or(usize::MAX), bytes);
+        }
+    }
+
+    fn deduct(&mut self, messages: usize, bytes: Option<usize>) {
+        self.bytes_left = self.bytes_left.zip(bytes).and_then(|(left, used)| left.checked_sub(used));
+        self.credit = if self.bytes_left == Some(0) { 0 } else { self.credit.saturating_sub(messages) };
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     const BATCH: usize = 256;
 
     fn limits(config: Value) -> PullLimits {
         serde_json::from_value(config).unwrap()
+    }
+
+    fn left(messages: usize, bytes: usize) -> Remainder<'static> {
+        Remainder { tag: "", messages: Some(messages), bytes: Some(bytes) }
     }
 
     /// Returns the requests of a session whose link has shown that it carries any request.
@@ -231,7 +287,7 @@ mod tests {
             now = arrival;
             match response {
                 Ok(size) => requests.on_delivered(size, u64::MAX, now),
-                Err((messages, bytes)) => requests.on_out_of_bytes(Some(messages), Some(bytes), now),
+                Err((messages, bytes)) => requests.on_out_of_bytes(left(messages, bytes), now),
             }
             received_bytes += response.unwrap_or(0);
         }
@@ -275,8 +331,8 @@ mod tests {
     fn request_stays_within_every_limit() {
         let now = Instant::now();
         let body = |config| on_fast_link(limits(config), now).next(BATCH, 0, now).unwrap().body;
-        let expires = nanos(MAX_EXPIRES);
-        let heartbeat = nanos(MAX_HEARTBEAT);
+        let expires = nanos(MAX_PULL_EXPIRY);
+        let heartbeat = nanos(MAX_HEARTBEAT_INTERVAL);
         let usual = json!({ "batch": 256, "max_bytes": 8_000, "expires": expires, "idle_heartbeat": heartbeat });
         assert_eq!(body(json!({ "max_waiting": 512 })), usual);
         assert_eq!(body(json!({ "max_batch": 999, "max_bytes": 9_000, "max_expires": 2 * expires })), usual);
@@ -313,14 +369,32 @@ mod tests {
     }
 
     #[test]
+    fn overlapping_requests_end_when_one_of_them_uses_its_bytes_exactly() {
+        let now = Instant::now();
+        let mut requests = on_fast_link(PullLimits::default(), now);
+        let first = requests.next(BATCH, 0, now).unwrap();
+        (0..200).for_each(|_| requests.on_delivered(10, 0, now));
+        let second = requests.next(BATCH, 0, now).unwrap();
+        (0..56).for_each(|_| requests.on_delivered(10, 0, now));
+        requests.on_filled(Remainder { tag: &first.tag, ..left(0, 8_000 - 2_560) });
+        requests.on_delivered(4_000, 0, now);
+        assert_eq!(next(&mut requests, now), None);
+        requests.on_delivered(4_000, 0, now);
+        assert_eq!(next(&mut requests, now), Some((256, 8_000)));
+
+        requests.on_ended(Remainder { tag: &second.tag, ..left(256, 8_000) });
+        assert!(requests.is_open(), "a late status does not end a newer request");
+    }
+
+    #[test]
     fn oversized_messages_are_requested_one_at_a_time() {
         let now = Instant::now();
         let mut requests = on_fast_link(limits(json!({ "max_bytes": 1_000 })), now);
         assert_eq!(next(&mut requests, now), Some((256, 1_000)));
         requests.on_delivered(600, 0, now);
-        requests.on_out_of_bytes(Some(255), Some(400), now);
+        requests.on_out_of_bytes(left(255, 400), now);
         assert_eq!(next(&mut requests, now), Some((256, 1_000)), "it may fit into a new request");
-        requests.on_out_of_bytes(Some(256), Some(1_000), now);
+        requests.on_out_of_bytes(left(256, 1_000), now);
         for bytes in [5_000, 5_000, 600] {
             assert_eq!((next(&mut requests, now), next(&mut requests, now)), (Some((1, 0)), None));
             requests.on_delivered(bytes, 0, now);
@@ -336,9 +410,12 @@ mod tests {
         assert!(requests.on_rejected(&first.tag));
         assert!(requests.set_limits(limits(json!({ "max_batch": 10 }))));
         assert!(!requests.on_rejected(&first.tag), "it was made under the earlier limits");
-        assert_eq!((next(&mut requests, now), next(&mut requests, now + RETRY_INTERVAL)), (None, Some((10, 8_000))));
-        requests.on_ended(Some(10));
-        assert_eq!(next(&mut requests, now + RETRY_INTERVAL), None);
-        assert_eq!(next(&mut requests, now + 2 * RETRY_INTERVAL), Some((10, 8_000)));
+        assert_eq!(
+            (next(&mut requests, now), next(&mut requests, now + PULL_RETRY_INTERVAL)),
+            (None, Some((10, 8_000)))
+        );
+        requests.on_ended(left(10, 8_000));
+        assert_eq!(next(&mut requests, now + PULL_RETRY_INTERVAL), None);
+        assert_eq!(next(&mut requests, now + 2 * PULL_RETRY_INTERVAL), Some((10, 8_000)));
     }
 }

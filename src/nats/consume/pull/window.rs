@@ -7,13 +7,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::nats::timers::SHORT_ROUND_TRIP;
 use outboxd_event::link::{LinkWindow, TARGET_DELAY, Transfer};
 
 /// About what a delivery adds to the stored message. Most of it is the reply subject.
 const DELIVERY_OVERHEAD: usize = 100;
-
-/// Below this round-trip time, the requests for the next batch are enough to keep the inbox busy.
-const SHORT_ROUND_TRIP: Duration = Duration::from_millis(50);
 
 /// The most messages that are requested only to cover the round trip.
 const MAX_IN_TRANSIT: usize = 2_048;

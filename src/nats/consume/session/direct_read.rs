@@ -5,7 +5,7 @@
 //!
 //! A direct read also fetches the messages that a consumer had passed over before its filter was widened in place.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::sync::mpsc;
 
@@ -15,11 +15,9 @@ use crate::nats::api::{RequestError, StreamInfo};
 use crate::nats::consume::plan::ConsumerInfo;
 use crate::nats::read::StreamReader;
 use crate::nats::reconnect::{SessionEnd, failed};
+use crate::nats::timers::DIRECT_BATCH_TIME;
 use crate::ports::{Delivery, DeliveryReceipt};
 use outboxd_event::jetstream::inbound::InboundMessage;
-
-/// A batch is committed after this time even if it is not full, because each of its messages takes a round trip.
-const BATCH_TIME: Duration = Duration::from_secs(1);
 
 /// How far a direct read has got.
 struct DirectRead {
@@ -111,7 +109,7 @@ impl SessionSetup<'_> {
         let began = Instant::now();
         let mut next = after.saturating_add(1);
         let mut bytes = 0;
-        while batch.len() < inbox.batch && bytes < limits::INBOX_BATCH_BYTES && began.elapsed() < BATCH_TIME {
+        while batch.len() < inbox.batch && bytes < limits::INBOX_BATCH_BYTES && began.elapsed() < DIRECT_BATCH_TIME {
             let mut first: Option<InboundMessage> = None;
             for filter in &inbox.filter_subjects {
                 if let Some(found) = reader.first_with_payload(next, filter).await?

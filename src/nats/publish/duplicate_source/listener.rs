@@ -12,20 +12,14 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::limits;
+use crate::nats::timers::{ANNOUNCE_INTERVAL, FAST_ANNOUNCE_INTERVAL, MIN_RELAY_SILENCE};
 use outboxd_event::Millis;
 
-/// The interval between announcements. The fast one applies after startup and after a new peer appears, so that both
-/// sides detect each other quickly. It also applies on both sides while a new file waits.
-const INTERVAL: Duration = Duration::from_secs(60);
-pub(super) const FAST_INTERVAL: Duration = Duration::from_secs(2);
 const FAST_ANNOUNCEMENTS: u32 = 4;
 
 /// How many announcements a peer must send before it is reported. A single one may come from a leader that was just
 /// replaced.
 const MIN_ANNOUNCEMENTS: u32 = 2;
-
-/// The shortest silence after which a new file stops waiting for another relay.
-const MIN_SILENCE: Duration = Duration::from_secs(10);
 
 /// What a file that is new at its location says about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,7 +105,7 @@ impl Peers {
     /// A standby forgets all peers, because it receives the announcements of its own database's leader, which it may
     /// replace at any moment.
     fn duplicate_host(&mut self, now: Instant, active: bool) -> Option<String> {
-        self.0.retain(|_, (_, _, last)| active && now - *last < INTERVAL * 3);
+        self.0.retain(|_, (_, _, last)| active && now - *last < ANNOUNCE_INTERVAL * 3);
         self.0.values().find(|(_, count, _)| *count >= MIN_ANNOUNCEMENTS).map(|(host, _, _)| host.clone())
     }
 }
@@ -128,7 +122,7 @@ struct Twin {
 
 impl Twin {
     fn new(host: String, now: Instant) -> Self {
-        Self { host, first_seen: now, last_seen: now, min_silence: MIN_SILENCE }
+        Self { host, first_seen: now, last_seen: now, min_silence: MIN_RELAY_SILENCE }
     }
 
     /// Returns when the relay counts as stopped. A long overlap is no rolling deploy, so a restart must not end it.
@@ -178,7 +172,7 @@ impl Listener {
             let is_first = self.twin.is_none();
             let twin = self.twin.get_or_insert_with(|| Twin::new(other.host, now));
             twin.last_seen = now;
-            twin.min_silence = if other.answers { MIN_SILENCE } else { INTERVAL + MIN_SILENCE };
+            twin.min_silence = if other.answers { MIN_RELAY_SILENCE } else { ANNOUNCE_INTERVAL + MIN_RELAY_SILENCE };
             return is_first;
         }
         let is_new_peer = own.is_active && self.peers.record(other, now);
@@ -195,7 +189,7 @@ impl Listener {
     }
 
     pub(super) fn round_length(&self) -> Duration {
-        if self.fast_rounds > 0 || self.has_twin() { FAST_INTERVAL } else { INTERVAL }
+        if self.fast_rounds > 0 || self.has_twin() { FAST_ANNOUNCE_INTERVAL } else { ANNOUNCE_INTERVAL }
     }
 
     /// Ends a round, and returns the host of another relay, if there is one.
@@ -266,8 +260,11 @@ mod tests {
     fn outage_is_no_silence() {
         let start = Instant::now();
         let mut listener = Listener::new(&Detection::Twin { host: "edge-7".into() }, start);
-        listener.on_connected(start + INTERVAL);
-        assert_eq!(listener.end_round(NEW_FILE, start + INTERVAL + FAST_INTERVAL).as_deref(), Some("edge-7"));
+        listener.on_connected(start + ANNOUNCE_INTERVAL);
+        assert_eq!(
+            listener.end_round(NEW_FILE, start + ANNOUNCE_INTERVAL + FAST_ANNOUNCE_INTERVAL).as_deref(),
+            Some("edge-7")
+        );
     }
 
     #[test]
@@ -276,7 +273,7 @@ mod tests {
         for _ in 0..FAST_ANNOUNCEMENTS * 2 {
             assert!(listener.begin_round(ESTABLISHED));
             listener.on_announcement(claiming(5, true), ESTABLISHED, Instant::now());
-            assert_eq!(listener.round_length(), FAST_INTERVAL);
+            assert_eq!(listener.round_length(), FAST_ANNOUNCE_INTERVAL);
         }
     }
 
@@ -301,9 +298,9 @@ mod tests {
         let start = Instant::now();
         assert!(peers.record(announcement("a"), start));
         assert_eq!(peers.duplicate_host(start, true), None);
-        assert!(!peers.record(announcement("a"), start + FAST_INTERVAL));
-        assert_eq!(peers.duplicate_host(start + FAST_INTERVAL, true).as_deref(), Some("edge-7"));
-        assert_eq!(peers.duplicate_host(start + INTERVAL * 4, true), None);
+        assert!(!peers.record(announcement("a"), start + FAST_ANNOUNCE_INTERVAL));
+        assert_eq!(peers.duplicate_host(start + FAST_ANNOUNCE_INTERVAL, true).as_deref(), Some("edge-7"));
+        assert_eq!(peers.duplicate_host(start + ANNOUNCE_INTERVAL * 4, true), None);
     }
 
     #[test]
@@ -314,7 +311,7 @@ mod tests {
             peers.record(announcement("owner"), now);
         }
         assert_eq!(peers.duplicate_host(now, false), None);
-        assert_eq!(peers.duplicate_host(now + FAST_INTERVAL, true), None, "the leader was replaced");
+        assert_eq!(peers.duplicate_host(now + FAST_ANNOUNCE_INTERVAL, true), None, "the leader was replaced");
     }
 
     #[test]
@@ -324,8 +321,8 @@ mod tests {
         let new = (0..100_000).filter(|n| peers.record(announcement(&n.to_string()), now)).count();
         assert_eq!((new, peers.0.len()), (limits::KNOWN_RELAYS, limits::KNOWN_RELAYS));
         assert!(
-            peers.duplicate_host(now + INTERVAL * 4, true).is_none()
-                && peers.record(announcement("later"), now + INTERVAL * 4),
+            peers.duplicate_host(now + ANNOUNCE_INTERVAL * 4, true).is_none()
+                && peers.record(announcement("later"), now + ANNOUNCE_INTERVAL * 4),
             "expired peers free their slots"
         );
         let payload =
