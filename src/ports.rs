@@ -80,9 +80,9 @@ pub trait PublishSender: Send + 'static {
     /// completes immediately as `NotSent`.
     fn send(&mut self, generation: u64, requests: Vec<PublishRequest>);
 
-    /// Returns whether a newer connection has replaced the one of this `generation`.
-    fn is_replaced(&self, _generation: u64) -> bool {
-        false
+    /// Returns the latest state of the connection that carries the requests, which the [`Broker`] may not report yet.
+    fn latest_state(&self) -> Option<ConnectionState> {
+        None
     }
 }
 

@@ -242,8 +242,8 @@ impl PublishSender for GatedSender {
         self.gate.perform(&mut state, effects);
     }
 
-    fn is_replaced(&self, generation: u64) -> bool {
-        self.sender.is_replaced(generation)
+    fn latest_state(&self) -> Option<ConnectionState> {
+        self.sender.latest_state()
     }
 }
 

@@ -404,6 +404,16 @@ mod tests {
         }
     }
 
+    /// serde_json refuses to build a tree of this depth, but skips it.
+    #[test]
+    fn unused_parts_of_a_response_are_not_kept() {
+        let nested = format!(r#"{{"a":{}{}}}"#, "[".repeat(200), "]".repeat(200));
+        for field in ["republish", "mirror", "sources", "subject_transform"] {
+            let config: StreamConfig = decode("", format!(r#"{{"{field}":{nested}}}"#).as_bytes()).unwrap();
+            assert_ne!(config, StreamConfig::default(), "{field}");
+        }
+    }
+
     #[test]
     fn decode_distinguishes_values_errors_and_garbage() {
         let ok =

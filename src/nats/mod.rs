@@ -226,8 +226,7 @@ impl PublishSender for SessionSender {
         }
     }
 
-    fn is_replaced(&self, generation: u64) -> bool {
-        let state = self.shared.connection_state.borrow();
-        state.capabilities().is_some() && !state.is_up_in(generation)
+    fn latest_state(&self) -> Option<ConnectionState> {
+        Some(self.shared.connection_state.borrow().clone())
     }
 }

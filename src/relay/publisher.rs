@@ -170,10 +170,12 @@ impl Actor for Publisher {
 impl PublisherState {
     /// Returns the state of the connection. A replaced connection can still be reported as up while its successor is
     /// checked for lost events. It counts as down, so that no event is ready to be sent ahead of the lost ones.
-    fn connection_state(&self) -> ConnectionState {
+    fn connection_state(&self, latest: Option<&ConnectionState>) -> ConnectionState {
         let reported = self.connection.borrow().clone();
+        let is_replaced =
+            |generation| latest.is_some_and(|latest| latest.capabilities().is_some() && !latest.is_up_in(generation));
         match reported {
-            ConnectionState::Up { generation, .. } if self.sender.is_replaced(generation) => {
+            ConnectionState::Up { generation, .. } if is_replaced(generation) => {
                 ConnectionState::connecting(self.args.shared.context.clock.now())
             }
             _ => reported,
@@ -181,8 +183,12 @@ impl PublisherState {
     }
 
     fn step(&mut self, input: PublisherInput) {
-        let connection = self.connection_state();
+        let latest = self.sender.latest_state();
+        let connection = self.connection_state(latest.as_ref());
         let args = &mut self.args;
+        if let Some(latest) = &latest {
+            args.machine.observe_stream_end(latest);
+        }
         let env = PublisherEnv {
             now: args.shared.context.clock.now(),
             monotonic: self.started_at.elapsed().as_millis().try_into().unwrap_or(Millis::MAX / 4),

@@ -1,5 +1,8 @@
 //! A relay whose server is slow to respond, drops requests, or has a message that is too large for the link.
 
+mod large_events;
+mod lookups;
+
 use outboxd_lab::application::EventGenerator;
 use outboxd_lab::link::{Line, Link};
 use outboxd_lab::node::Node;

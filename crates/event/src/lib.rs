@@ -177,6 +177,19 @@ pub struct InDoubt {
     /// The subjects under which the event was seen in the stream, separated by spaces. A restored database no longer
     /// knows the subject template that the event was published with.
     pub subjects: String,
+    /// Known if the event is in doubt only because a leader crashed.
+    pub first_attempt: Option<FirstAttempt>,
+}
+
+/// The earliest attempt that may have stored an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FirstAttempt {
+    /// The event was not sent before this time on the system clock.
+    pub at: Millis,
+    /// The stream had reached this sequence by then.
+    pub lower_bound: u64,
+    /// The stream's duplicate window then.
+    pub duplicate_window: std::time::Duration,
 }
 
 /// The payload of a row that an erasure has emptied. Such a row stays until its message is known to be deleted.
@@ -197,6 +210,11 @@ impl PendingEvent {
     /// Returns whether the stream may already have the event.
     pub fn needs_lookup(&self) -> bool {
         self.in_doubt.is_some() || self.refill.is_some()
+    }
+
+    /// See [`InDoubt::first_attempt`].
+    pub fn first_attempt(&self) -> Option<FirstAttempt> {
+        self.in_doubt.as_ref()?.first_attempt
     }
 
     /// Returns whether an erasure has emptied the event's row.

@@ -44,6 +44,7 @@ pub(super) fn lease_and_record(database: &Path, events: usize) -> Result<Duratio
                 expires_at: 30_000,
                 lower_bound: 0,
                 stream_created: String::new(),
+                duplicate_window: 120_000,
             };
             let tx = writer.transaction().step("begin a transaction")?;
             let grant = unwrap_fenced(lease::lease(&tx, &request)?)?;
@@ -61,6 +62,7 @@ pub(super) fn lease_and_record(database: &Path, events: usize) -> Result<Duratio
                 updates: updates.collect(),
                 finished: vec![grant.token],
                 in_doubt: Vec::new(),
+                sent_alone: None,
             };
             recorded += unwrap_fenced(lease::record_results(&tx, &request)?)?;
             if wal::commit_without_checkpoint(tx)?

@@ -47,7 +47,6 @@ mod tests {
     use tokio::net::{TcpListener, TcpSocket, TcpStream};
     use tokio::time::timeout;
 
-    use super::*;
     use crate::config::{Config, Nats};
     use crate::nats::connect::{ClientEvents, dial};
 

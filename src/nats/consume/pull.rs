@@ -469,7 +469,8 @@ impl<'a> PullSession<'a> {
     async fn pull(&mut self) -> StepResult {
         let batch = self.batch_size.get();
         let now = Instant::now();
-        self.pulls_after_ack &= self.batches.unacked() > 0;
+        // The server processes acks and requests independently, so only the confirmation orders them.
+        self.pulls_after_ack &= self.batches.unacked() > 0 || !self.confirmations.is_empty();
         if self.pulls_after_ack || self.batches.is_at_byte_limit() {
             return Ok(());
         }

@@ -105,10 +105,11 @@ async fn prepare_and_pull(
     mut events: ClientEvents,
 ) -> SessionEnd {
     let durable = DurableConsumer::new(client, &events, &context.settings);
-    let read_context = ReadContext::with_failed_reads(
+    let read_context = ReadContext::succeeding(
         durable.api.clone(),
         context.settings.nats.clone(),
         history.failed_reads.clone(),
+        Arc::default(),
     );
     let mut setup = SessionSetup { context, settings: &context.settings, durable, read_context, history };
     let stopped = async {

@@ -37,7 +37,7 @@ use crate::nats::publish::pipeline::{Pipeline, SendProgress, Submission};
 use crate::nats::publish::session_state::{CheckSchedule, PublishHealth, SessionState};
 use crate::nats::publish::uploads::{Upload, UploadHistory};
 use crate::nats::publish::worker::{self, StateReporter};
-use crate::nats::read::lookup;
+use crate::nats::read::lookup::{self, LookupState};
 use crate::nats::read::{FailedReads, ReadContext};
 use crate::nats::reconnect::SessionEnd;
 use crate::nats::stream_setup::{self, StreamView};
@@ -84,6 +84,7 @@ pub(super) enum TaskResult {
 pub(super) struct SessionMemory {
     pub(super) limits: ProtocolLimits,
     pub(super) failed_reads: FailedReads,
+    lookups: Arc<LookupState>,
     uploads: UploadHistory,
 }
 
@@ -165,7 +166,9 @@ impl PublishSession {
         let subscribed = client.subscribe(format!("{inbox}*")).await;
         let announced = client.subscribe(format!("{STREAM_CREATED}{}", settings.stream.name)).await;
         let api = Api::new(client.clone(), &inputs.events, &settings.stream.domain, &settings.stream.name);
-        let read_context = ReadContext::with_failed_reads(api, settings.nats.clone(), memory.failed_reads.clone());
+        memory.lookups.hand_on();
+        let read_context =
+            ReadContext::succeeding(api, settings.nats.clone(), memory.failed_reads.clone(), memory.lookups.clone());
         let mut session = Self::new(read_context, owner, settings, inbox, std::mem::take(&mut memory.limits));
         session.pipeline.uploads = std::mem::take(&mut memory.uploads);
         let end = match (subscribed, announced) {
@@ -556,6 +559,7 @@ impl PublishSession {
             self.state = SessionState::Up;
             self.was_up = true;
             self.reporter.report_up(view, self.health.is_on_probation());
+            self.reporter.raise_last_seq(last_seq);
         }
     }
 

@@ -200,8 +200,8 @@ impl StateReporter {
         }
     }
 
-    /// Updates the stream's last sequence without waking watchers. A tenant's file that is opened long after the
-    /// connection takes the lower bound of its first lease from there, and a lookup has to read everything above it.
+    /// Updates the stream's last sequence without waking watchers. Leases take their lower bounds from there, and
+    /// a lookup has to read everything above them.
     pub(super) fn raise_last_seq(&self, last_seq: u64) {
         self.shared.connection_state.send_if_modified(|state| {
             if let ConnectionState::Up { generation, capabilities, .. } = state

@@ -3,20 +3,25 @@
 //! [`compare_stored`] checks which message a duplicate ack refers to. [`look_up`] finds out whether a message whose ack
 //! was lost is stored. The `StreamSearch` state machine in `outboxd_event` decides what a lookup reads.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 
-use crate::nats::api::RequestError;
+use crate::nats::api::{RequestError, StreamInfo};
+use crate::nats::read::page::ALL_SUBJECTS;
 use crate::nats::read::{CONCURRENCY, ReadContext, StreamEntry, StreamReader, msg_id};
 use crate::nats::timers::{INDEX_IDLE_TIMEOUT, LOOKUP_PROGRESS_INTERVAL, LOOKUP_SUBJECTS_TIMEOUT};
 use crate::ports::{LookupError, LookupRequest, LookupResponse, LookupResult};
 use outboxd_event::jetstream::ack::MessageComparison;
 use outboxd_event::jetstream::head::MessageHead;
 use outboxd_event::jetstream::inbound::InboundMessage;
-use outboxd_event::jetstream::search::{MessageLocation, SearchIndex, SearchStep, StreamSearch};
+use outboxd_event::jetstream::search::{
+    MessageLocation, SearchIndex, SearchStep, StoredAt, StreamEnd, StreamSearch, is_worth_skipping,
+};
+use outboxd_event::{Millis, time};
 
 /// If more messages than this remain to be read, the expected subjects are tried first.
 const LONG_SCAN: u64 = 20_000;
@@ -27,31 +32,76 @@ const PER_SUBJECT: usize = 16;
 /// Upper bound of the headers that publishing adds to those of an event.
 const ADDED_HEADERS: usize = 512;
 
-/// State shared by the lookups in one stream on one connection.
-#[derive(Debug, Default)]
+/// State shared by the lookups in one stream, across connections.
+#[derive(Debug)]
 pub(in crate::nats) struct LookupState {
     /// The cached index and the time of its last use.
-    index: Mutex<Option<(Arc<Mutex<SearchIndex>>, Instant)>>,
-    /// Held while a page is read into the index, so that concurrent lookups do not read it twice.
+    index: Mutex<Option<(SharedIndex, Instant)>>,
+    /// Held while the index is verified or a page is read into it, so that concurrent lookups do not read that twice.
     scan_lock: tokio::sync::Mutex<()>,
+    /// The origin of the index's clock.
+    origin: Instant,
+}
+
+type SharedIndex = Arc<Mutex<SearchIndex>>;
+
+impl Default for LookupState {
+    fn default() -> Self {
+        Self { index: Mutex::default(), scan_lock: tokio::sync::Mutex::default(), origin: Instant::now() }
+    }
 }
 
 impl LookupState {
+    /// Must be called for each new connection, when the lookups of the previous one have ended.
+    pub(in crate::nats) fn hand_on(&self) {
+        if let Some((index, _)) = &*self.index.lock() {
+            index.lock().hand_on();
+        }
+    }
+
+    fn now(&self) -> Millis {
+        Millis::try_from(self.origin.elapsed().as_millis()).unwrap_or(Millis::MAX)
+    }
+
     /// Returns the highest sequence that a lookup has read.
     fn highest(&self) -> u64 {
         self.index.lock().as_ref().map_or(0, |(index, _)| index.lock().highest())
     }
 
-    /// Returns the cached index if it is still valid for these requests, or else a new one.
-    fn index(&self, created: &str, was_truncated: bool, requests: &[LookupRequest]) -> Arc<Mutex<SearchIndex>> {
+    /// Returns the cached index if it applies to these requests, or else a new one.
+    fn index(&self, created: &str, was_truncated: bool, requests: &[LookupRequest]) -> SharedIndex {
         let mut slot = self.index.lock();
-        let cached = slot.take().filter(|(_, used)| !was_truncated && used.elapsed() < INDEX_IDLE_TIMEOUT);
+        let cached = slot.take().filter(|_| !was_truncated);
+        if let Some((index, _)) = cached.as_ref().filter(|(_, used)| used.elapsed() >= INDEX_IDLE_TIMEOUT) {
+            index.lock().hand_on();
+        }
         let index = match cached {
             Some((index, _)) if index.lock().applies_to(created, requests) => index,
             Some((index, _)) => Arc::new(Mutex::new(index.lock().successor(created, requests))),
             None => Arc::new(Mutex::new(SearchIndex::new(created, requests))),
         };
         slot.insert((index, Instant::now())).0.clone()
+    }
+
+    fn mark_used(&self) {
+        if let Some((_, used)) = &mut *self.index.lock() {
+            *used = Instant::now();
+        }
+    }
+}
+
+/// A search in progress. If it fails or is dropped with its connection, the index keeps its progress.
+struct RunningSearch<'a> {
+    search: StreamSearch<'a>,
+    index: SharedIndex,
+    is_done: bool,
+}
+
+impl Drop for RunningSearch<'_> {
+    fn drop(&mut self) {
+        if !self.is_done {
+            self.search.suspend(&mut self.index.lock());
+        }
     }
 }
 
@@ -68,7 +118,7 @@ pub(in crate::nats) async fn compare_stored(
     Ok(MessageComparison::new(stored.as_ref().map(|stored| (msg_id(stored), &*stored.payload)), head.msg_id(), event))
 }
 
-/// Looks up messages in the stream. After an error, the next lookup on this connection continues where this one stopped.
+/// Looks up messages in the stream. After an error, the next lookup continues where this one stopped.
 ///
 /// Messages stored after the lookup started are ignored. Any connection that could still deliver one is either closed
 /// by then or is this one, whose commands the server processes in order. The duplicate window covers the remaining
@@ -90,19 +140,44 @@ pub(super) async fn search(
     if requests.is_empty() {
         return Ok(Default::default());
     }
+    let lookups = context.lookups.clone();
     // Taken before STREAM.INFO, because a concurrent lookup may read beyond the end that it reports.
-    let highest = context.lookups.highest();
+    let highest = lookups.highest();
+    let asked_at = lookups.now();
     let reader = StreamReader::open(context).await?;
     let created = &reader.info.created;
     let last = reader.info.state.last_seq;
-    let index = reader.context.lookups.index(created, last < highest, requests);
-    let mut search = StreamSearch::new(created, last, requests);
+    let index = lookups.index(created, last < highest, requests);
+    verify(&reader, &index).await?;
+    record_end(&mut index.lock(), &reader.info, asked_at);
+    let mut search = StreamSearch::new(created, last, requests).started_at(asked_at);
     search.resume(&mut index.lock());
-    if let Err(error) = run(&reader, &mut search, &index).await {
-        search.suspend(&mut index.lock());
-        return Err(error);
+    let mut running = RunningSearch { search, index, is_done: false };
+    run(&reader, &mut running.search, &running.index).await?;
+    running.is_done = true;
+    Ok((created.clone(), running.search.results().to_vec()))
+}
+
+/// Checks that an index of an earlier connection still describes the stream.
+async fn verify(reader: &StreamReader, index: &Mutex<SearchIndex>) -> Result<(), RequestError> {
+    if index.lock().unverified_seq().is_none() {
+        return Ok(());
     }
-    Ok((created.clone(), search.into_results()))
+    let _guard = reader.context.lookups.scan_lock.lock().await;
+    let Some(seq) = index.lock().unverified_seq() else { return Ok(()) };
+    let found = reader.first(seq, ALL_SUBJECTS).await?;
+    index.lock().verify(found.map(|entry| stored_at(&entry.message)));
+    Ok(())
+}
+
+fn stored_at(message: &InboundMessage) -> StoredAt {
+    StoredAt { stream_seq: message.stream_seq, nanos: message.stored_at }
+}
+
+fn record_end(index: &mut SearchIndex, info: &StreamInfo, asked_at: Millis) {
+    if let Some(server_time) = time::parse(&info.ts) {
+        index.record_end(StreamEnd { asked_at, last_seq: info.state.last_seq, server_time });
+    }
 }
 
 async fn run(
@@ -110,17 +185,25 @@ async fn run(
     search: &mut StreamSearch<'_>,
     index: &Mutex<SearchIndex>,
 ) -> Result<(), RequestError> {
+    let lookups = &reader.context.lookups;
     // Across a leaf node connection each subject would need a consumer of its own.
     let mut may_try_subjects = !reader.is_limited();
-    let mut logged_at = Instant::now();
+    let mut may_try_skip = true;
+    let mut reported_at = Instant::now();
     loop {
-        let guard = reader.context.lookups.scan_lock.lock().await;
+        let guard = lookups.scan_lock.lock().await;
+        lookups.mark_used();
         let step = search.step(&index.lock());
         match step {
             SearchStep::Done => return Ok(()),
             SearchStep::Fetch(locations) => {
                 drop(guard);
                 fetch(reader, search, locations).await?;
+            }
+            SearchStep::Scan(gap) if may_try_skip && is_slow(reader, gap.end() - gap.start()) => {
+                drop(guard);
+                may_try_skip = false;
+                try_skip(reader, search).await?;
             }
             SearchStep::Scan(gap) if may_try_subjects && gap.end() - gap.start() > LONG_SCAN => {
                 drop(guard);
@@ -129,30 +212,68 @@ async fn run(
                 let _ = tokio::time::timeout(LOOKUP_SUBJECTS_TIMEOUT, try_subjects(reader, search)).await;
             }
             SearchStep::Scan(gap) => {
-                index.lock().clear_if_full();
-                let on_entry = |StreamEntry { message, size, has_payload }| {
-                    let Some(id) = msg_id(&message) else { return };
-                    index.lock().record(id, MessageLocation { stream_seq: message.stream_seq, size });
-                    if has_payload {
-                        compare(search, &message);
-                    }
-                };
-                let next = reader.page_of_headers(gap.clone(), on_entry).await?;
-                index.lock().cover(*gap.start()..next);
-                if logged_at.elapsed() >= LOOKUP_PROGRESS_INTERVAL {
-                    logged_at = Instant::now();
-                    let stream = &reader.context.api.stream;
-                    let last_seq = reader.info.state.last_seq;
-                    tracing::info!(
-                        stream,
-                        next_seq = next,
-                        last_seq,
-                        "searching the stream for events whose acks were lost"
-                    );
+                let next = scan_page(reader, search, index, gap).await?;
+                drop(guard);
+                if reported_at.elapsed() >= LOOKUP_PROGRESS_INTERVAL {
+                    reported_at = Instant::now();
+                    report_progress(reader, index, next).await?;
                 }
             }
         }
     }
+}
+
+/// Reads the start of the range into the index. Returns the sequence at which to continue.
+async fn scan_page(
+    reader: &StreamReader,
+    search: &mut StreamSearch<'_>,
+    index: &Mutex<SearchIndex>,
+    gap: RangeInclusive<u64>,
+) -> Result<u64, RequestError> {
+    let from = *gap.start();
+    index.lock().clear_if_full();
+    let on_entry = |StreamEntry { message, size, has_payload }| {
+        let mut index = index.lock();
+        if let Some(id) = msg_id(&message) {
+            index.record(id, MessageLocation { stream_seq: message.stream_seq, size });
+        }
+        // A page arrives in order, and the connection may end before it is complete.
+        index.cover_until(from, stored_at(&message));
+        if has_payload {
+            compare(search, &message);
+        }
+    };
+    let next = reader.page_of_headers(gap, on_entry).await?;
+    index.lock().cover(from..next);
+    Ok(next)
+}
+
+/// Logs the progress, and records where the stream ends, so that a repeat of the lookup need not read further.
+async fn report_progress(reader: &StreamReader, index: &Mutex<SearchIndex>, next_seq: u64) -> Result<(), RequestError> {
+    let ReadContext { api, lookups, .. } = &*reader.context;
+    let last_seq = reader.info.state.last_seq;
+    tracing::info!(stream = api.stream, next_seq, last_seq, "searching the stream for events whose acks were lost");
+    let asked_at = lookups.now();
+    let info = api.stream_info().await?;
+    if info.created == reader.info.created {
+        record_end(&mut index.lock(), &info, asked_at);
+    }
+    Ok(())
+}
+
+/// Returns whether the link makes a scan of this many sequences slow.
+fn is_slow(reader: &StreamReader, sequences: u64) -> bool {
+    reader.context.api.reads.is_saturated() && is_worth_skipping(sequences, reader.page_size().messages())
+}
+
+/// Ends the search if the server would still deduplicate its messages.
+async fn try_skip(reader: &StreamReader, search: &mut StreamSearch<'_>) -> Result<(), RequestError> {
+    let window = Duration::from_nanos(u64::try_from(reader.info.config.duplicate_window).unwrap_or(0));
+    let Some((skip, server_time)) = search.may_skip(window).zip(time::parse(&reader.info.ts)) else { return Ok(()) };
+    let first = reader.first(skip.lower_bound + 1, ALL_SUBJECTS).await?;
+    let first_stored_at = first.map_or(server_time, |entry| stored_at(&entry.message).millis());
+    search.try_skip(skip, first_stored_at, server_time);
+    Ok(())
 }
 
 async fn fetch(
@@ -204,6 +325,7 @@ mod tests {
             msg_id: format!("{source}:1"),
             payload: "{}".into(),
             refill: None,
+            attempts: Default::default(),
             lower_bound: 0,
             stream_created: "first".into(),
         }]

@@ -82,7 +82,7 @@ pub(super) struct ReadContext {
     pub(super) api: Api,
     /// The settings for opening a second connection.
     pub(super) nats: Nats,
-    pub(super) lookups: LookupState,
+    lookups: Arc<LookupState>,
     recent_ids: lost_acks::RecentIds,
     pool: SharedConnection,
     history: Mutex<ReadHistory>,
@@ -92,12 +92,12 @@ pub(super) struct ReadContext {
 
 impl ReadContext {
     pub(super) fn new(api: Api, nats: Nats) -> Arc<Self> {
-        Self::with_failed_reads(api, nats, FailedReads::default())
+        Self::succeeding(api, nats, FailedReads::default(), Arc::default())
     }
 
-    /// Creates the context of a connection that replaces others, on which these reads have failed.
-    pub(super) fn with_failed_reads(api: Api, nats: Nats, failed_reads: FailedReads) -> Arc<Self> {
-        let (lookups, pool, history, info) = Default::default();
+    /// Creates the context of a connection that replaces others, with their failed reads and their lookups.
+    pub(super) fn succeeding(api: Api, nats: Nats, failed_reads: FailedReads, lookups: Arc<LookupState>) -> Arc<Self> {
+        let (pool, history, info) = Default::default();
         Arc::new(Self { api, nats, lookups, recent_ids: Default::default(), pool, history, failed_reads, info })
     }
 }

@@ -17,6 +17,7 @@ use crate::nats::stream_setup;
 use crate::ports::{LookupRequest, LookupResult};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::message;
+use outboxd_event::jetstream::types::EarlierAttempts;
 use outboxd_event::wire::body::contains_payload;
 use outboxd_event::{Millis, time};
 
@@ -156,6 +157,7 @@ impl StreamVerifier {
             let event = &events[*index];
             LookupRequest {
                 refill: None,
+                attempts: EarlierAttempts::default(),
                 subjects: event.subjects.clone(),
                 msg_id: event.msg_id.clone(),
                 payload: event.payload.clone(),
@@ -174,7 +176,8 @@ impl StreamVerifier {
                 LookupResult::Stored { stream_seq } => VerifyResult::Moved(stream_seq),
                 LookupResult::Collision { detail, .. } => VerifyResult::Differs(detail),
                 LookupResult::Missing if self.was_replaced(&events[*index]).await? => VerifyResult::Expired,
-                LookupResult::Missing => VerifyResult::Missing(reason.clone()),
+                // Only a request with a recent attempt is skipped.
+                LookupResult::Missing | LookupResult::Skipped { .. } => VerifyResult::Missing(reason.clone()),
             });
         }
         Ok(())

@@ -256,6 +256,7 @@ pub(crate) fn message(aggregate: &str, id: &str, payload: &str) -> Message {
 pub(crate) fn lookup_request(message: &Message, lower_bound: u64) -> LookupRequest {
     LookupRequest {
         refill: None,
+        attempts: Default::default(),
         subjects: vec![message.head.subject().to_owned()],
         msg_id: message.head.msg_id().to_owned(),
         payload: message.event.clone(),

@@ -8,18 +8,25 @@
 //! The caller reads the stream from [`StreamSearch::next`] on, passes the messages to [`StreamSearch::compare`] and
 //! reports its progress with [`StreamSearch::advance`]. A [`SearchIndex`] lets several searches share one pass over the
 //! stream.
+//!
+//! If others publish faster than the link reads, each search up to the newest message is longer than the last. A search
+//! for messages that can no longer arrive therefore ends where the stream ended when they last could.
 
 mod index;
+mod skip;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::{Range, RangeInclusive};
+use std::time::Duration;
 
+use crate::Millis;
 use crate::jetstream::ack::payload_difference;
 use crate::jetstream::types::{LookupRequest, LookupResult};
 
-pub use index::{MessageLocation, SearchIndex};
+pub use index::{MessageLocation, SearchIndex, StoredAt, StreamEnd};
+pub use skip::{Skip, is_worth_skipping};
 
 /// The assumed size of the subject and the headers of a message that has not been read.
 const HEADER_BYTES: usize = 1_024;
@@ -36,12 +43,21 @@ fn scope(request: &LookupRequest, created: &str, last_seq: u64) -> (u64, Range<u
     }
 }
 
+fn before(now: Millis, time: Duration) -> Millis {
+    now.saturating_sub(Millis::try_from(time.as_millis()).unwrap_or(Millis::MAX))
+}
+
 /// The state of one search.
 #[derive(Debug)]
 pub struct StreamSearch<'a> {
     requests: &'a [LookupRequest],
+    created: String,
     /// The last sequence of the stream when the search began.
     last_seq: u64,
+    /// On the clock of [`StreamEnd::asked_at`].
+    started_at: Option<Millis>,
+    /// No requested message can have arrived after this time.
+    settled_at: Option<Millis>,
     /// For each request, the sequence after its lower bound.
     first_seqs: Vec<u64>,
     /// For each request, the lowest sequence that no earlier search has ruled out.
@@ -80,7 +96,10 @@ impl<'a> StreamSearch<'a> {
         let results = vec![LookupResult::Missing; requests.len()];
         Self {
             requests,
+            created: created.to_owned(),
             last_seq,
+            started_at: None,
+            settled_at: None,
             starts: first_seqs.clone(),
             first_seqs,
             skipped,
@@ -89,6 +108,15 @@ impl<'a> StreamSearch<'a> {
             compared: HashSet::new(),
             results,
         }
+    }
+
+    /// Lets the search end early if its messages can no longer arrive. `now` is on the clock of [`StreamEnd::asked_at`],
+    /// and not before the requests were made.
+    #[must_use]
+    pub fn started_at(self, now: Millis) -> Self {
+        // `None` is the minimum.
+        let settled_for = self.requests.iter().map(|request| request.attempts.settled_for).min().flatten();
+        Self { started_at: Some(now), settled_at: settled_for.map(|time| before(now, time)), ..self }
     }
 
     /// Returns the next sequence to read, or `None` if the result is complete.
@@ -154,7 +182,9 @@ impl<'a> StreamSearch<'a> {
         if !candidates.is_empty() {
             return SearchStep::Fetch(candidates);
         }
-        while let Some(gap) = self.next().and_then(|next| index.first_gap(next, self.last_seq)) {
+        let settled_end = self.settled_at.and_then(|at| index.first_seq_after(at));
+        let last = settled_end.map_or(self.last_seq, |end| end.min(self.last_seq));
+        while let Some(gap) = self.next().and_then(|next| index.first_gap(next, last)) {
             self.advance(*gap.start());
             // The gap may start in a range that is skipped.
             if self.next() == Some(*gap.start()) {
@@ -189,7 +219,7 @@ impl<'a> StreamSearch<'a> {
         }
     }
 
-    /// Continues where earlier searches for the same messages were suspended.
+    /// Continues where earlier searches for the same messages were suspended, or have ruled out their earlier attempts.
     pub fn resume(&mut self, index: &mut SearchIndex) {
         for (id, positions) in &self.remaining {
             let Some(absent) = index.take_absence(id) else { continue };
@@ -197,11 +227,17 @@ impl<'a> StreamSearch<'a> {
                 self.starts[position] = absent.end;
             }
         }
+        for (request, start) in self.requests.iter().zip(&mut self.starts) {
+            let Some((restart, now)) = request.attempts.restart.zip(self.started_at) else { continue };
+            if index.existed_at(before(now, restart.age)) && restart.first.lower_bound <= self.last_seq {
+                *start = (*start).max(restart.first.lower_bound + 1);
+            }
+        }
     }
 
     /// Returns the result of each request, in order.
-    pub fn into_results(self) -> Vec<LookupResult> {
-        self.results
+    pub fn results(&self) -> &[LookupResult] {
+        &self.results
     }
 
     fn remaining_positions(&self) -> impl Iterator<Item = usize> {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::replicas::ReplicaShortage;
 use crate::jetstream::message::WireMessage;
-use crate::{Millis, Refill};
+use crate::{FirstAttempt, Millis, Refill};
 
 /// A single message, or an atomic batch that is stored completely and in order or not at all.
 ///
@@ -166,6 +166,26 @@ pub struct LookupRequest {
     pub stream_created: String,
     /// Where it can also be, if a stream has lost it before.
     pub refill: Option<Box<Refill>>,
+    pub attempts: EarlierAttempts,
+}
+
+/// What is known about the attempts that may have stored a message. The default is nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EarlierAttempts {
+    /// No attempt can have reached the stream in this long a time before the request.
+    pub settled_for: Option<Duration>,
+    /// Set if the lookup may be [skipped](LookupResult::Skipped).
+    pub recent: Option<RecentAttempt>,
+    /// The first attempt after a lookup that has ruled out all earlier ones. Its lower bound applies if the stream is
+    /// provably still the one that was searched then.
+    pub restart: Option<RecentAttempt>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecentAttempt {
+    pub first: FirstAttempt,
+    /// The time since then.
+    pub age: Duration,
 }
 
 /// The result of a [`LookupRequest`].
@@ -177,6 +197,9 @@ pub enum LookupResult {
     Collision { stream_seq: u64, detail: String },
     /// The stream does not have the message.
     Missing,
+    /// The search would take long. If the stream has the message, it was stored at most `age` ago, so the server
+    /// deduplicates a copy that arrives within the rest of its window.
+    Skipped { age: Duration },
 }
 
 /// The results of a group of lookups, in request order.
@@ -194,7 +217,7 @@ impl LookupResponse {
     pub fn highest_stored(&self) -> Option<u64> {
         let stream_seq = |result: &LookupResult| match result {
             LookupResult::Stored { stream_seq } => Some(*stream_seq),
-            LookupResult::Collision { .. } | LookupResult::Missing => None,
+            LookupResult::Collision { .. } | LookupResult::Missing | LookupResult::Skipped { .. } => None,
         };
         self.results.iter().filter_map(stream_seq).max()
     }

@@ -88,6 +88,10 @@ impl PublisherStateMachine {
         for (row, stream_seq) in rows.iter().zip(first..) {
             self.buffer_update(row, RowUpdate::Published { stream_seq, note: duplicate.note(last_seq) });
         }
+        if duplicate == DuplicateStatus::New && rows.iter().any(|row| matches!(row.lookup, LookupState::SkippedOn(_))) {
+            // An aggregate's events are stored in order, so the stream lacks the next ones too.
+            self.queues.set_may_be_stored(&key, false);
+        }
         self.queues.mark_published(&key, rows.len());
         self.results.notify_on_commit(key, rows.len());
         rows
@@ -96,6 +100,9 @@ impl PublisherStateMachine {
     /// Buffers the update of a leased row.
     fn buffer_update(&mut self, row: &LeasedEvent, update: RowUpdate) {
         let in_doubt = row.event.needs_lookup() || row.event.replay > 0;
+        if row.lookup != LookupState::NotNeeded && matches!(update, RowUpdate::Published { .. }) {
+            self.attempts.on_published(row.event.seq);
+        }
         self.results.add(LeasedUpdate { token: row.token, seq: row.event.seq, update, in_doubt });
         self.finish_leased_row(row.token);
     }
@@ -128,9 +135,14 @@ impl PublisherStateMachine {
             action,
             NextAction::Park { in_doubt: true, .. } | NextAction::AwaitConnection { in_doubt: true, .. }
         ) {
-            // Keep an earlier time if the row was already in doubt.
             for row in &mut request.rows {
+                let first = self.leases.first_attempt(row, request.sent_at);
+                self.attempts.on_attempt(row.event.seq, first, cx.monotonic);
+                // Keep an earlier time if the row was already in doubt.
                 row.in_doubt_since.get_or_insert(request.sent_at);
+                if matches!(row.lookup, LookupState::SettledOn(_)) {
+                    row.lookup = LookupState::Needed;
+                }
             }
         }
         match action {
@@ -217,6 +229,7 @@ impl PublisherStateMachine {
         if let PublishResult::Collision { stream_seq, .. } = result {
             // Without a lookup, a retry after the duplicate window would store a second message with this ID.
             self.results.add_in_doubt(self.in_doubt_at(seq, *stream_seq));
+            self.attempts.on_collision(seq, cx.monotonic);
         }
         if let RowUpdate::Failed { reason } = &update {
             let cause = match result {
@@ -318,10 +331,20 @@ impl PublisherStateMachine {
                 }
                 LookupResult::Missing => {
                     // The earlier attempt may still be in transit. Dating the doubt from the start of the lookup causes
-                    // one more lookup if this one took long.
-                    let is_repeat = row.lookup == LookupState::MissingOn(generation);
-                    row.lookup = LookupState::MissingOn(generation);
-                    row.in_doubt_since = Some(if is_repeat { cx.now } else { sent_at });
+                    // another lookup if this one took long. A refill is never settled, so it has only one such repeat.
+                    let is_last = row.event.refill.is_some() && row.lookup == LookupState::MissingOn(generation);
+                    row.in_doubt_since = Some(if is_last { cx.now } else { sent_at });
+                    row.lookup = if self.attempts.was_settled(row.event.seq) {
+                        LookupState::SettledOn(generation)
+                    } else {
+                        LookupState::MissingOn(generation)
+                    };
+                    missing.push(row);
+                }
+                LookupResult::Skipped { age } => {
+                    row.in_doubt_since = Some(sent_at - millis(age));
+                    row.lookup = LookupState::SkippedOn(generation);
+                    self.queues.set_may_be_stored(&key, true);
                     missing.push(row);
                 }
                 LookupResult::Collision { stream_seq, detail } if missing.is_empty() => {

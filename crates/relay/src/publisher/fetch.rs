@@ -20,6 +20,7 @@ use crate::publisher::jobs::{
     LeaseJob, NextWrite, ReadAndLeaseJob, ReadAndLeaseOutput, ReadJob, ReadOutput, ReadUnderOpenLeaseJob,
 };
 use crate::publisher::queues::{Admission, LeasedEvent, LookupState, RequestedRow};
+use crate::publisher::settings::millis;
 use crate::publisher::state_machine::{DATABASE_RETRY_DELAY, PublisherEffect, PublisherStateMachine, StepContext};
 use outboxd_event::{AggregateKey, Millis, Seq};
 use outboxd_store::outbox::lease::{Fenced, LeaseGrant, LeaseRequest};
@@ -409,6 +410,7 @@ impl PublisherStateMachine {
             expires_at: now.saturating_add(self.settings.lease_millis()),
             lower_bound: self.stream.last_seq(),
             stream_created: self.stream.created().to_owned(),
+            duplicate_window: millis(self.stream.duplicate_window()),
         }
     }
 

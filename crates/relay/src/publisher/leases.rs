@@ -12,12 +12,13 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use crate::publisher::jobs::RenewJob;
 use crate::publisher::queues::LeasedEvent;
 use crate::publisher::state_machine::{PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::stream_position::StreamPosition;
-use outboxd_event::{Millis, Seq};
+use outboxd_event::{FirstAttempt, Millis, Seq};
 use outboxd_store::outbox::lease::LeaseToken;
 use outboxd_store::outbox::lease::{Fenced, InDoubtRow, OpenRange};
 use outboxd_store::sqlite::error::Result;
@@ -54,6 +55,7 @@ struct Lease {
     /// Events sent under the lease are stored above this sequence, in the stream created at `stream_created`.
     lower_bound: u64,
     stream_created: String,
+    duplicate_window: Duration,
 }
 
 impl Leases {
@@ -74,6 +76,7 @@ impl Leases {
             expires_at,
             lower_bound: stream.last_seq(),
             stream_created: stream.created().to_owned(),
+            duplicate_window: stream.duplicate_window(),
         });
         lease.outstanding += rows;
         lease.expires_at = lease.expires_at.min(expires_at);
@@ -148,6 +151,15 @@ impl Leases {
             None => (lower_bound.unwrap_or(0), lease.map_or(stream.created(), |lease| &lease.stream_created)),
         };
         InDoubtRow { seq: row.event.seq, lower_bound, stream_created: stream_created.to_owned() }
+    }
+
+    /// Returns the first attempt of a row that was sent at `sent_at`, if it is known.
+    pub(super) fn first_attempt(&self, row: &LeasedEvent, sent_at: Millis) -> Option<FirstAttempt> {
+        if row.event.needs_lookup() || row.in_doubt_since.is_some() {
+            return row.event.first_attempt();
+        }
+        let Lease { lower_bound, duplicate_window, .. } = *self.held.get(&row.token)?;
+        Some(FirstAttempt { at: sent_at, lower_bound, duplicate_window })
     }
 
     /// Handles a stream that lost messages and now ends at `last_seq`.

@@ -34,6 +34,7 @@
 //!
 //! The other modules support this path:
 //!
+//! - `attempts` remembers when the in-doubt rows were sent, which limits their lookups.
 //! - `batch_tuner` measures whether atomic batches are faster than pipelined messages.
 //! - `send_window` limits the bytes in flight to what the link carries.
 //! - `stream_position` tracks the last sequence of the stream.
@@ -56,6 +57,7 @@
 //!
 //! The `leader` module decides which daemon runs publishers, and starts and stops them.
 
+mod attempts;
 pub mod batch_tuner;
 mod broker_health;
 mod completion;

@@ -97,6 +97,11 @@ impl ResultBuffer {
         self.pending.in_doubt.push(in_doubt);
     }
 
+    /// Buffers the record of the quarantined row that is sent next.
+    pub(super) fn add_sent_alone(&mut self, seq: Seq) {
+        self.pending.sent_alone = Some(seq);
+    }
+
     /// Buffers the removal of a lease that has no unfinished rows.
     pub(super) fn finish_lease(&mut self, token: LeaseToken) {
         self.pending.finished.push(token);
@@ -126,10 +131,11 @@ impl ResultBuffer {
 
     /// Returns whether the next write can be postponed, because it only marks a few events as published.
     fn can_defer(&self) -> bool {
-        let RecordRequest { updates, in_doubt, .. } = &self.pending;
+        let RecordRequest { updates, in_doubt, sent_alone, .. } = &self.pending;
         let is_published = |update: &LeasedUpdate| matches!(update.update, RowUpdate::Published { .. });
         let is_next = matches!(self.state, WriteState::Idle) && self.chunks.is_empty();
-        is_next && in_doubt.is_empty() && updates.len() <= MAX_DEFERRED_UPDATES && updates.iter().all(is_published)
+        let has_only_updates = in_doubt.is_empty() && sent_alone.is_none();
+        is_next && has_only_updates && updates.len() <= MAX_DEFERRED_UPDATES && updates.iter().all(is_published)
     }
 
     /// Returns the number of row updates that have not been passed to the writer.
@@ -179,7 +185,8 @@ impl ResultBuffer {
     /// If other processes compete for the write lock, the request is split into chunks, each a short transaction.
     /// Leases are removed in the last chunk.
     fn seal(&mut self, options: FlushOptions) {
-        if self.pending.updates.is_empty() && self.pending.finished.is_empty() && self.pending.in_doubt.is_empty() {
+        let RecordRequest { updates, finished, in_doubt, sent_alone, .. } = &self.pending;
+        if updates.is_empty() && finished.is_empty() && in_doubt.is_empty() && sent_alone.is_none() {
             return;
         }
         let mut rest = std::mem::take(&mut self.pending);
@@ -204,6 +211,9 @@ impl ResultBuffer {
     /// Handles a committed write. Returns the number of events that it marked as published.
     pub(super) fn on_committed(&mut self, queues: &mut AggregateQueues) -> usize {
         let WriteState::Writing { request, .. } = std::mem::take(&mut self.state) else { return 0 };
+        if let Some(seq) = request.sent_alone {
+            queues.mark_sent_alone(seq);
+        }
         if self.chunks.is_empty() {
             for (key, rows) in self.sealed_queues.drain(..) {
                 queues.mark_recorded(&key, rows);
@@ -348,6 +358,7 @@ impl PublisherStateMachine {
             RowUpdate::Published { stream_seq, .. } => Some(self.in_doubt_at(row.seq, stream_seq)),
             RowUpdate::RetryAt { .. } | RowUpdate::Failed { .. } => None,
         };
+        self.attempts.on_attempt(row.seq, None, cx.monotonic);
         // Use the maximum backoff, as for a row that has failed many times.
         let retry_in = self.settings.retry.backoff.max_delay(u32::MAX);
         let due = cx.now.saturating_add(millis(retry_in));
@@ -367,7 +378,14 @@ impl PublisherStateMachine {
 
 /// Builds a chunk with only row updates. Lease removals and in-doubt records belong in the last chunk.
 fn leading_chunk(whole: &RecordRequest, updates: Vec<LeasedUpdate>) -> RecordRequest {
-    RecordRequest { updates, stream: whole.stream.clone(), finished: Vec::new(), in_doubt: Vec::new(), ..*whole }
+    RecordRequest {
+        updates,
+        stream: whole.stream.clone(),
+        finished: Vec::new(),
+        in_doubt: Vec::new(),
+        sent_alone: None,
+        ..*whole
+    }
 }
 
 #[cfg(test)]

@@ -16,9 +16,10 @@
 
 use foldhash::HashMap;
 
+use crate::publisher::attempts::LookupTime;
 use crate::publisher::broker_health::EVENTS_PER_PARKED;
 use crate::publisher::next_action::NextAction;
-use crate::publisher::queues::{AggregateQueues, LeasedEvent, RequestKind, RequestOptions};
+use crate::publisher::queues::{AggregateQueues, LeasedEvent, LookupState, RequestKind, RequestOptions};
 use crate::publisher::send_window::{SendWindow, request_bytes, wire_bytes};
 use crate::publisher::state_machine::{PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::telemetry::{FailureCause, TelemetryEvent};
@@ -27,7 +28,7 @@ use outboxd_event::jetstream::types::RequestId;
 use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_event::jetstream::types::{LookupRequest, Messages, PublishRequest, StreamCapabilities};
 use outboxd_event::text::sanitize_reason;
-use outboxd_event::{Millis, limits};
+use outboxd_event::{FirstAttempt, Millis, limits};
 use outboxd_store::outbox::lease::InDoubtRow;
 use outboxd_store::outbox::lease::RowUpdate;
 
@@ -55,6 +56,13 @@ struct OpenBatch {
     requests: Vec<PublishRequest>,
     messages: usize,
     bytes: usize,
+}
+
+/// The arguments of one [`PublisherEffect::LookUp`].
+#[derive(Default)]
+struct Lookups {
+    groups: Vec<(RequestId, usize)>,
+    lookups: Vec<LookupRequest>,
 }
 
 /// The shared batches in flight.
@@ -194,8 +202,10 @@ impl PublisherStateMachine {
         let window = self.window();
         let mut requests = Vec::new();
         let mut aggregate_batches = 0;
-        let mut groups = Vec::new();
-        let mut lookups = Vec::new();
+        // A search is skipped only for all of its events, so those that qualify have their own.
+        let mut recent_lookups = Lookups::default();
+        let mut other_lookups = Lookups::default();
+        let mut queued_bytes = if self.attempts.is_empty() { 0 } else { self.send_window.queued_bytes() };
         while byte_room > 0 {
             let max_in_flight = window.min(max_publishing + self.queues.looking_up());
             let room = max_in_flight.saturating_sub(self.queues.in_flight());
@@ -215,6 +225,7 @@ impl PublisherStateMachine {
                 },
                 max_bytes: self.settings.batch_bytes.min(burst_bytes).min(max_bytes),
                 lookup_after,
+                queued_bytes,
                 generation: self.stream.generation(),
             };
             let may_send = requests.len() < max_requests && self.rate_limiter.blocked_until(cx.now).is_none();
@@ -225,8 +236,11 @@ impl PublisherStateMachine {
             };
             let Some((request_id, in_flight)) = next else { break };
             if in_flight.kind == RequestKind::Lookup {
-                groups.push((request_id, in_flight.rows.len()));
-                self.push_lookups(request_id, &mut lookups);
+                let lookups = self.build_lookups(request_id, cx);
+                let is_recent = lookups.iter().all(|lookup| lookup.attempts.recent.is_some());
+                let search = if is_recent { &mut recent_lookups } else { &mut other_lookups };
+                search.groups.push((request_id, lookups.len()));
+                search.lookups.extend(lookups);
                 continue;
             }
             let is_alone = in_flight.kind == RequestKind::Exclusive;
@@ -243,8 +257,10 @@ impl PublisherStateMachine {
                 }
             }
             if let Some(request) = self.build_request(request_id, max_bytes, cx) {
+                let bytes = request_bytes(&request);
+                queued_bytes += bytes;
                 if !self.is_single_retry(&request) {
-                    byte_room = byte_room.saturating_sub(request_bytes(&request));
+                    byte_room = byte_room.saturating_sub(bytes);
                 }
                 aggregate_batches += usize::from(request.messages.len() > 1);
                 if !rate.is_unlimited() {
@@ -267,8 +283,14 @@ impl PublisherStateMachine {
         if !requests.is_empty() {
             cx.push(PublisherEffect::Publish { generation: self.stream.generation(), requests });
         }
-        if !lookups.is_empty() {
-            cx.push(PublisherEffect::LookUp { groups, lookups });
+        for Lookups { groups, lookups } in [recent_lookups, other_lookups] {
+            if !lookups.is_empty() {
+                cx.push(PublisherEffect::LookUp { groups, lookups });
+            }
+        }
+        if let Some(seq) = self.queues.take_sent_alone() {
+            self.results.add_sent_alone(seq);
+            self.flush_results(cx);
         }
     }
 
@@ -300,6 +322,13 @@ impl PublisherStateMachine {
             if bytes > max_bytes && !messages.is_empty() {
                 break;
             }
+            if row.lookup != LookupState::NotNeeded {
+                let lower_bound = self.stream.last_seq();
+                let duplicate_window = self.stream.duplicate_window();
+                let attempt = FirstAttempt { at: cx.now, lower_bound, duplicate_window };
+                let is_settled = matches!(row.lookup, LookupState::SettledOn(_));
+                self.attempts.on_resend(row.event.seq, attempt, is_settled, cx.monotonic);
+            }
             messages.push(message);
         }
         if messages.len() < in_flight.rows.len() {
@@ -326,18 +355,27 @@ impl PublisherStateMachine {
         self.flush_results(cx);
     }
 
-    /// Appends a lookup for each event of a request.
-    fn push_lookups(&self, request_id: RequestId, lookups: &mut Vec<LookupRequest>) {
-        let Some(in_flight) = self.queues.request(request_id) else { return };
+    /// Returns a lookup for each event of a request.
+    fn build_lookups(&mut self, request_id: RequestId, cx: &StepContext<'_>) -> Vec<LookupRequest> {
+        let Some(in_flight) = self.queues.request(request_id) else { return Vec::new() };
+        let settings = &self.settings;
+        let time =
+            LookupTime { now: cx.now, monotonic: cx.monotonic, duplicate_window: self.stream.duplicate_window() };
+        // The messages of other publishers could delay an event beyond the duplicate window.
+        let owns_connection = self.partitioning.publishers == 1 && settings.tenant.is_none();
+        let mut lookups = Vec::new();
         for row in &in_flight.rows {
             let InDoubtRow { lower_bound, stream_created, .. } = self.leases.in_doubt_record(row, &self.stream);
-            let settings = &self.settings;
             let payload = row.event.payload.clone();
             let subjects = settings.possible_subjects(&row.event);
             let msg_id = message::msg_id_of(&row.event, &settings.source);
             let refill = row.event.refill.clone();
-            lookups.push(LookupRequest { subjects, msg_id, payload, lower_bound, stream_created, refill });
+            let mut attempts = self.attempts.begin_lookup(&row.event, time);
+            let is_too_late = row.lookup == LookupState::SkippedOn(in_flight.generation);
+            attempts.recent.take_if(|_| is_too_late || !owns_connection);
+            lookups.push(LookupRequest { subjects, msg_id, payload, lower_bound, stream_created, refill, attempts });
         }
+        lookups
     }
 }
 

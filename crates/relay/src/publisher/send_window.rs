@@ -136,6 +136,11 @@ impl SendWindow {
         self.limit().saturating_sub(self.counted_bytes)
     }
 
+    /// Returns the size of the requests that may still be on the link.
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.flights.iter().filter(|flight| !flight.is_overtaken).map(|flight| flight.bytes).sum()
+    }
+
     /// Returns how many messages of the usual size fill the window. This limits the retries, whose bytes do not count.
     pub(super) fn messages(&self) -> usize {
         self.link.window.bytes().div_ceil(self.message_bytes)

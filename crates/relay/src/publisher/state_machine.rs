@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use crate::publisher::attempts::AttemptLog;
 use crate::publisher::batch_tuner::{BatchTuner, Tuning};
 use crate::publisher::broker_health::BrokerHealth;
 use crate::publisher::fetch::Fetcher;
@@ -171,6 +172,7 @@ pub struct PublisherStateMachine {
     pub(super) outbox_generation: OutboxGeneration,
     pub(super) fetcher: Fetcher,
     pub(super) leases: Leases,
+    pub(super) attempts: AttemptLog,
     pub(super) queues: AggregateQueues,
     pub(super) batches: SharedBatches,
     pub(super) batch_tuner: BatchTuner,
@@ -260,6 +262,7 @@ impl PublisherStateMachine {
             outbox_generation,
             fetcher: Fetcher::default(),
             leases: Leases::default(),
+            attempts: AttemptLog::default(),
             queues: AggregateQueues::new(settings.ordered, settings.block_on_failure),
             batches: SharedBatches::default(),
             batch_tuner: BatchTuner::default(),
@@ -335,6 +338,14 @@ impl PublisherStateMachine {
     /// Starts from what another database's publisher has learned. Call this before the first step.
     pub fn inherit_tuning(&mut self, tuning: Option<Tuning>) {
         self.inherited_tuning = tuning;
+    }
+
+    /// Records a later state of the connection than the environment has. The end of a shared stream moves without our
+    /// acks, and a lookup has to read everything above the end that a lease has recorded.
+    pub fn observe_stream_end(&mut self, connection: &ConnectionState) {
+        if let ConnectionState::Up { generation, capabilities, .. } = connection {
+            self.stream.raise(*generation, &capabilities.created, capabilities.last_seq);
+        }
     }
 
     /// Returns the index of this publisher's partition.
@@ -413,6 +424,7 @@ impl PublisherStateMachine {
         // Leases must expire no later than they would have, even if the process was frozen during the jump.
         self.leases.shift_deadlines(by, cx.now.saturating_add(self.settings.lease_millis() / 2));
         self.fetcher.expire_pending_lease();
+        self.queues.repeat_lookups();
         self.queues.unblock_due(Millis::MAX);
         self.queues.make_parked_due();
     }
@@ -420,6 +432,7 @@ impl PublisherStateMachine {
     /// Returns the stream's capabilities if publishing is possible. Resets per-connection state after a reconnect.
     fn observe_connection<'a>(&mut self, cx: &StepContext<'a>) -> Option<&'a StreamCapabilities> {
         let ConnectionState::Up { generation, capabilities, .. } = cx.connection else { return None };
+        self.attempts.begin(cx.monotonic);
         if let StreamChange::Connected { lost_messages } = self.stream.observe(*generation, capabilities) {
             // Earlier rejections and timeouts say nothing about the new connection.
             self.reset_tuning(*generation);

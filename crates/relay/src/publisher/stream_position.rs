@@ -4,6 +4,7 @@
 //! it, which limits the range that a lookup has to scan.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use outboxd_event::jetstream::types::StreamCapabilities;
 
@@ -16,6 +17,7 @@ pub(super) struct StreamPosition {
     created: String,
     /// The highest sequence seen.
     last_seq: u64,
+    duplicate_window: Duration,
 }
 
 /// The change detected by [`StreamPosition::observe`].
@@ -32,7 +34,8 @@ pub(super) enum StreamChange {
 impl StreamPosition {
     /// Updates the position. After a reconnect or a re-created stream, it is reset to the reported last sequence.
     pub(super) fn observe(&mut self, generation: u64, capabilities: &StreamCapabilities) -> StreamChange {
-        let StreamCapabilities { stream, created, last_seq, .. } = capabilities;
+        let StreamCapabilities { stream, created, last_seq, duplicate_window, .. } = capabilities;
+        self.duplicate_window = *duplicate_window;
         let is_new_connection = generation != self.generation;
         let is_same_stream = *created == self.created;
         if is_same_stream && !is_new_connection {
@@ -40,7 +43,7 @@ impl StreamPosition {
             return StreamChange::Unchanged;
         }
         let lost_messages = is_same_stream && *last_seq < self.last_seq;
-        *self = Self { generation, name: stream.clone(), created: created.clone(), last_seq: *last_seq };
+        *self = Self { generation, name: stream.clone(), created: created.clone(), last_seq: *last_seq, ..*self };
         if is_new_connection { StreamChange::Connected { lost_messages } } else { StreamChange::Recreated }
     }
 
@@ -49,6 +52,17 @@ impl StreamPosition {
         if *stream == *self.name {
             self.last_seq = self.last_seq.max(seq);
         }
+    }
+
+    /// Records that the connection of this generation has seen the stream reach `seq`.
+    pub(super) fn raise(&mut self, generation: u64, created: &str, seq: u64) {
+        if generation == self.generation && created == self.created {
+            self.last_seq = self.last_seq.max(seq);
+        }
+    }
+
+    pub(super) fn duplicate_window(&self) -> Duration {
+        self.duplicate_window
     }
 
     pub(super) fn generation(&self) -> u64 {

@@ -46,6 +46,7 @@ impl Db {
             expires_at: NOW + 30_000,
             lower_bound: 41,
             stream_created: "then".into(),
+            duplicate_window: 120_000,
         };
         self.write(|tx| lease::lease(tx, &request))
     }
@@ -72,6 +73,7 @@ impl Db {
             updates: settlements.collect(),
             finished: if finished { vec![token] } else { Vec::new() },
             in_doubt: Vec::new(),
+            sent_alone: None,
         };
         self.write(|tx| lease::record_results(tx, &request))
     }
@@ -178,6 +180,45 @@ fn crash_is_counted_for_rows_that_may_have_been_in_flight() {
     let counts = "SELECT group_concat(seq || ':' || crashes, ' ') FROM (SELECT * FROM outboxd_suspects ORDER BY seq)";
     let counts: String = db.conn.query_row(counts, [], |r| r.get(0)).unwrap();
     assert_eq!(counts, "2:1 4:1 5:0 6:1", "5 waited for 2");
+}
+
+#[test]
+fn crash_is_counted_only_for_the_row_that_was_sent_alone() {
+    let mut db = Db::with_rows(3);
+    let mut epoch = db.take_over();
+    let counts = "SELECT group_concat(crashes, ' ') FROM (SELECT * FROM outboxd_suspects ORDER BY seq)";
+    for (sent_alone, expected) in [(Some(2), "0 1 0"), (None, "1 2 1"), (Some(9), "2 3 2")] {
+        db.granted(epoch, &[1, 2, 3]);
+        db.write(|tx| lease::record_results(tx, &RecordRequest { epoch, sent_alone, ..RecordRequest::default() }));
+        epoch = db.take_over();
+        assert_eq!(db.conn.query_row(counts, [], |row| row.get::<_, String>(0)).unwrap(), expected);
+    }
+}
+
+#[test]
+fn first_attempt_is_known_only_for_rows_that_a_revoked_lease_has_put_in_doubt() {
+    let first_attempts = |db: &Db| {
+        let rows = outboxd_store::outbox::rows::read_rows(&db.conn, &[1, 2, 3], usize::MAX).unwrap();
+        Vec::from_iter(rows.into_iter().map(|row| match row {
+            outboxd_store::outbox::rows::RowLookup::Pending(row) => row.event.first_attempt().map(|first| first.at),
+            other => panic!("{other:?}"),
+        }))
+    };
+    let mut db = Db::with_rows(3);
+    let epoch = db.take_over();
+    db.conn.execute("INSERT INTO outboxd_suspects (seq, floor, stream_created) VALUES (1, 7, 'then')", []).unwrap();
+    db.granted(epoch, &[1, 2]);
+    let epoch = db.take_over();
+    assert_eq!(first_attempts(&db), [None, Some(NOW), None]);
+
+    db.granted(epoch, &[2, 3]);
+    let epoch = db.take_over();
+    assert_eq!(first_attempts(&db), [None, Some(NOW), Some(NOW)], "a second crash keeps the rows of the first");
+
+    db.granted(epoch, &[2, 3]);
+    outboxd_store::outbox::reconcile::mark_as_backup(&db.conn).unwrap();
+    db.take_over();
+    assert_eq!(first_attempts(&db), [None; 3], "the events of a backup are always looked up");
 }
 
 #[test]

@@ -131,6 +131,7 @@ impl Model {
             expires_at: NOW + 1_000,
             lower_bound: self.next_stream_seq,
             stream_created: "then".into(),
+            duplicate_window: 120_000,
         };
         let Fenced::Applied(grant) = self.write(|tx| lease::lease(tx, &request)) else {
             panic!("the leader was fenced")

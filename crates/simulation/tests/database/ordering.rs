@@ -154,10 +154,14 @@ impl Model {
             attempt_count,
             failing_since: None,
             crashes: 0,
-            in_doubt: self
-                .in_doubt
-                .contains(&seq)
-                .then(|| Box::new(InDoubt { lower_bound: 0, stream_created: String::new(), subjects: String::new() })),
+            in_doubt: self.in_doubt.contains(&seq).then(|| {
+                Box::new(InDoubt {
+                    lower_bound: 0,
+                    stream_created: String::new(),
+                    subjects: String::new(),
+                    first_attempt: None,
+                })
+            }),
             replay: 0,
             refill: None,
         };
@@ -249,6 +253,7 @@ impl Model {
             max_messages: self.max_batch,
             max_bytes: 1 << 20,
             lookup_after: LOOKUP_AFTER,
+            queued_bytes: 0,
             generation: 1,
         };
         loop {

@@ -89,6 +89,7 @@ impl TestDb {
             expires_at: NOW + 30_000,
             lower_bound: 9,
             stream_created: "then".into(),
+            duplicate_window: 120_000,
         };
         let Fenced::Applied(grant) = self.write(|tx| lease::lease(tx, &request).unwrap()) else { panic!("lost") };
         let updates = vec![LeasedUpdate { token: grant.token, seq, update, in_doubt: true }];
@@ -157,6 +158,7 @@ fn replay_number_survives_retries_and_crashes_until_published() {
         expires_at: NOW + 30_000,
         lower_bound: 41,
         stream_created: "then".into(),
+        duplicate_window: 120_000,
     };
     db.write(|tx| lease::lease(tx, &request).unwrap());
     db.write(|tx| lease::take_over(tx, true).unwrap());

@@ -31,6 +31,7 @@ processed_events existed = true
 dev_additions = {"tables":true,"wal_mode":false,"captures":["orders"],"webhooks":["dev"]}
 new_file = {"source":"shop","since":9,"last_seq":3,"file":{"inode":7,"created_at":8},"phase":{"waiting":{"host":"edge-7"}}}
 new_file = {"source":"shop","since":9,"last_seq":3,"file":{"inode":7,"created_at":null},"phase":"stopped"}
+recovered_rows = {"rows":[{"start":1,"end":3}],"leased_at":9,"duplicate_window":120000}
 destinations = [{"stream":"EVENTS","source":"shop"}]
 checked_stream = {"created":"2026-12-31T10:59:54.524910678Z","unconfirmed_until":0}
 checked_stream = {"created":"x","unconfirmed_until":4,"unconfirmed_at":9,"are_unconfirmed_consumable":true,"is_queue":true,"first_seen_seq":3}
@@ -99,6 +100,7 @@ fn decode(conn: &Connection, key: &str) -> Result<Value> {
         "processed_events existed" => json(meta::PROCESSED_EXISTED.typed::<bool>().get(conn)),
         "dev_additions" => json(dev::ADDITIONS.get(conn)),
         "new_file" => json(outboxd_store::outbox::new_file::NEW_FILE.get(conn)),
+        "recovered_rows" => json(outboxd_store::outbox::recovered::RECOVERED_ROWS.get(conn)),
         "destinations" => json(DESTINATIONS.get(conn)),
         "checked_stream" => json(CHECKED_STREAM.get(conn)),
         "lost places 1" => json(LOST_LOCATIONS.of(1).get(conn)),

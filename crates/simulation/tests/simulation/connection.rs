@@ -3,7 +3,7 @@
 //! This mirrors the real publishing session in `src/nats`. Both leave the interpretation of acks, errors and stored
 //! messages to the relay. A *probe* is a `STREAM.INFO` request.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,11 +11,9 @@ use outboxd_event::jetstream::ack::{AckStatus as Meaning, AckVerification, Messa
 use outboxd_event::jetstream::ack_validation::AckValidator;
 use outboxd_event::jetstream::error_codes;
 use outboxd_event::jetstream::message::WireMessage;
-use outboxd_event::jetstream::search::StreamSearch;
+use outboxd_event::jetstream::search::SearchIndex;
 use outboxd_event::jetstream::types::RequestId;
-use outboxd_event::jetstream::types::{
-    ConnectionState, LookupError, LookupRequest, LookupResponse, PublishCompletion, PublishRequest, StreamCapabilities,
-};
+use outboxd_event::jetstream::types::{ConnectionState, PublishCompletion, PublishRequest, StreamCapabilities};
 use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 use outboxd_event::{Millis, limits};
 use outboxd_relay::publisher::state_machine::PublisherInput;
@@ -24,14 +22,13 @@ use outboxd_store::outbox::reconcile::Reconciliation;
 
 use super::daemon::Daemon;
 use super::database::SOURCE;
-use super::injected_bugs;
 use super::link::{self, API_RESPONSE_BYTES, Direction, SMALL_MESSAGE_BYTES};
 use super::plan::SeedPlan;
 use super::simulator::{AckFault, START_TIME, SimEvent, Simulator, StreamProbe};
-use super::stream_model::{StreamModel, StreamState};
+use super::stream_model::StreamModel;
 
 /// The timeout of a JetStream API request.
-const API_TIMEOUT: Millis = 2_000;
+pub(crate) const API_TIMEOUT: Millis = 2_000;
 /// How often a healthy stream is probed.
 const REFRESH_INTERVAL: Millis = 30_000;
 /// The longest time between two checks for an expired request.
@@ -44,7 +41,7 @@ pub(crate) struct SimConnection {
     /// A unique ID, or 0 while disconnected.
     pub(crate) number: u64,
     /// The name of the stream to publish to.
-    stream: &'static str,
+    pub(crate) stream: &'static str,
     pub(crate) state: ConnectionState,
     validator: AckValidator,
     in_flight: BTreeMap<u64, InFlightRequest>,
@@ -67,8 +64,10 @@ pub(crate) struct SimConnection {
     uplink: Direction,
     /// Carries only the acks. Responses of the API take their time too, but do not delay the acks.
     downlink: Direction,
-    /// The sequences that lookups have read. A real connection keeps an index of them, and reads each only once.
-    indexed: BTreeSet<u64>,
+    /// What lookups have read. The next connection inherits it.
+    pub(crate) index: Option<SearchIndex>,
+    /// When the page that a lookup is reading arrives.
+    pub(crate) scans_until: Millis,
 }
 
 /// A publish request that is waiting for its ack.
@@ -99,7 +98,8 @@ impl SimConnection {
             last_reply: 0,
             uplink: Direction::default(),
             downlink: Direction::default(),
-            indexed: BTreeSet::new(),
+            index: None,
+            scans_until: 0,
         }
     }
 }
@@ -110,20 +110,20 @@ impl Simulator {
     }
 
     /// Returns the connection with this ID if it is current or still draining.
-    fn open_connection(&mut self, daemon: usize, connection: u64) -> Option<&mut SimConnection> {
+    pub(crate) fn open_connection(&mut self, daemon: usize, connection: u64) -> Option<&mut SimConnection> {
         let Daemon { connection: current, draining, .. } = &mut self.daemons[daemon];
         std::iter::once(current).chain(draining).find(|candidate| candidate.number == connection)
     }
 
     /// Sends a request to the JetStream API, and returns how long it takes to arrive behind the publish requests.
-    fn send_api_request(&mut self, daemon: usize, connection: u64) -> Millis {
+    pub(crate) fn send_api_request(&mut self, daemon: usize, connection: u64) -> Millis {
         let link = self.link;
         let now = self.now;
         self.open_connection(daemon, connection).map_or(0, |open| open.uplink.send(link, SMALL_MESSAGE_BYTES, now))
     }
 
     /// Returns how long responses of the JetStream API take to arrive.
-    fn download_time(&self, bytes: usize) -> Millis {
+    pub(crate) fn download_time(&self, bytes: usize) -> Millis {
         self.link.map_or(0, |link| link.transit_time(bytes))
     }
 
@@ -133,7 +133,7 @@ impl Simulator {
     }
 
     /// Returns the stream with this name.
-    fn stream_by_name(&mut self, name: &str) -> &mut StreamModel {
+    pub(crate) fn stream_by_name(&mut self, name: &str) -> &mut StreamModel {
         if self.stream.name == name { &mut self.stream } else { &mut self.other_stream }
     }
 
@@ -159,8 +159,10 @@ impl Simulator {
         let now = self.now;
         let state = ConnectionState::Unusable { since: now, reason: "the stream has not been probed yet".into() };
         let fresh = SimConnection::disconnected(self.instant());
+        let mut index = self.daemons[daemon].connection.index.take();
+        index.iter_mut().for_each(SearchIndex::hand_on);
         self.daemons[daemon].connection =
-            SimConnection { number, stream, state, last_ack: now, last_arrival: now, ..fresh };
+            SimConnection { number, stream, state, last_ack: now, last_arrival: now, index, ..fresh };
         self.request_probe(daemon);
     }
 
@@ -593,67 +595,5 @@ impl Simulator {
             }
         }
         self.schedule(REFRESH_INTERVAL, SimEvent::RefreshStreams);
-    }
-
-    pub(crate) fn look_up(
-        &mut self,
-        daemon: usize,
-        incarnation: u64,
-        requests: Vec<(RequestId, usize)>,
-        lookups: Vec<LookupRequest>,
-    ) {
-        let connection = self.daemons[daemon].connection.number;
-        let delay = if self.faults.silent { API_TIMEOUT } else { self.rng.between(1, 50) };
-        let delay = delay + self.send_api_request(daemon, connection);
-        self.schedule(delay, SimEvent::Search { daemon, connection, incarnation, requests, lookups });
-    }
-
-    pub(crate) fn search(
-        &mut self,
-        daemon: usize,
-        connection: u64,
-        incarnation: u64,
-        asked: Vec<(RequestId, usize)>,
-        lookups: &[LookupRequest],
-    ) {
-        let open = self.open_connection(daemon, connection).map(|open| open.stream);
-        let is_answered = connection > 0 && !self.faults.silent;
-        let (Some(name), true) = (open, is_answered) else {
-            let unreadable = LookupError("the connection was lost".into());
-            return self.send_input(daemon, incarnation, 0, PublisherInput::LookupCompleted(asked, Err(unreadable)));
-        };
-        let stream = self.stream_by_name(name);
-        let StreamState { created, last_seq, .. } = stream.state();
-        let mut search = StreamSearch::new(&created, last_seq, lookups);
-        let mut bytes = API_RESPONSE_BYTES;
-        let mut scanned = Vec::new();
-        while let Some((seq, message)) = search.next().and_then(|from| stream.next_by_subject(">", from)) {
-            search.compare(seq, &message.msg_id, &message.body);
-            search.advance(seq + 1);
-            scanned.push((seq, link::header_bytes(&message.head)));
-            // A scan downloads only headers. A message with a requested ID is then fetched with its payload.
-            if lookups.iter().any(|lookup| lookup.msg_id == message.msg_id) {
-                bytes += link::header_bytes(&message.head) + message.body.len();
-            }
-        }
-        let mut results = search.into_results();
-        let open = self.open_connection(daemon, connection).expect("an open connection");
-        for (seq, header_bytes) in scanned {
-            if open.indexed.insert(seq) {
-                bytes += header_bytes;
-            }
-        }
-        let bug = self.bug;
-        injected_bugs::compare_current_subject(bug, self.stream_by_name(name), lookups, &mut results);
-        let delay = self.rng.between(1, 50) + self.download_time(bytes);
-        self.send_input(
-            daemon,
-            incarnation,
-            delay,
-            PublisherInput::LookupCompleted(
-                asked,
-                Ok(LookupResponse { stream: name.into(), stream_created: created, results }),
-            ),
-        );
     }
 }

@@ -68,7 +68,7 @@ pub(crate) struct SimPublisher {
 /// A job for the writer, and who submitted it. All jobs of a daemon share one queue.
 pub(crate) enum WriterJob {
     Leader(Box<LeaderJob>),
-    Publisher { incarnation: u64, job: PublisherJob },
+    Publisher { incarnation: u64, job: Box<PublisherJob> },
 }
 
 /// A publisher's job for a reader connection.
@@ -439,7 +439,7 @@ impl Simulator {
                 return;
             }
         }
-        let mut submit = |job| self.submit_write(daemon, WriterJob::Publisher { incarnation, job });
+        let mut submit = |job| self.submit_write(daemon, WriterJob::Publisher { incarnation, job: Box::new(job) });
         match effect {
             PublisherEffect::Read(job) => self.submit_read(daemon, incarnation, ReaderJob::Read(job)),
             PublisherEffect::ReadUnderOpenLease(job) => self.submit_read(daemon, incarnation, ReaderJob::Join(job)),
@@ -529,7 +529,7 @@ impl Simulator {
             return self.schedule(self.faults.locked_until - self.now, SimEvent::Write { daemon });
         }
         let (incarnation, job) = match self.daemons[daemon].jobs.pop_front() {
-            Some(WriterJob::Publisher { incarnation, job }) => (incarnation, job),
+            Some(WriterJob::Publisher { incarnation, job }) => (incarnation, *job),
             Some(WriterJob::Leader(job)) => return self.run_leader_job(daemon, job),
             None => return,
         };
@@ -548,7 +548,7 @@ impl Simulator {
                 return;
             }
             if frozen_until.is_some_and(|until| until > self.now) || self.faults.locked_until > self.now {
-                self.daemons[daemon].jobs.push_front(WriterJob::Publisher { incarnation, job });
+                self.daemons[daemon].jobs.push_front(WriterJob::Publisher { incarnation, job: Box::new(job) });
                 return self.schedule(1, SimEvent::Write { daemon });
             }
         }

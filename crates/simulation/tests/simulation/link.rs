@@ -1,11 +1,15 @@
-//! A network link with a finite rate and a delay.
+//! A network link with a finite rate and a delay, and what happens on it besides the daemon's own traffic.
 
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use outboxd_event::Millis;
 use outboxd_event::jetstream::head::MessageHead;
 use outboxd_event::jetstream::message::WireMessage;
+
+use super::simulator::{START_TIME, SimEvent, Simulator};
 
 /// What the protocol adds to a published message: the command, the reply subject and the fixed headers.
 const FRAMING_BYTES: usize = 120;
@@ -33,6 +37,10 @@ impl Link {
     /// Returns the microseconds for which `bytes` occupy one direction.
     fn micros_for(self, bytes: usize) -> i64 {
         bytes as i64 * 1_000_000 / self.bytes_per_second
+    }
+
+    pub(crate) fn bytes_in(self, time: Duration) -> usize {
+        (self.bytes_per_second as f64 * time.as_secs_f64()) as usize
     }
 
     /// Returns how long `bytes` take to cross the link if nothing is ahead of them.
@@ -79,4 +87,48 @@ pub(crate) struct Traffic {
     /// When each event was stored, and its [size](message_bytes).
     pub(crate) stored: Vec<(Millis, usize)>,
     pub(crate) timeouts: usize,
+    /// How many sequences lookups have read.
+    pub(crate) scanned: u64,
+}
+
+/// Something that accompanies a whole run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Disturbance {
+    /// Others store this many messages each second. LTE-M reads about twelve.
+    ForeignTraffic(usize),
+    /// All connections are reset at this interval.
+    Resets(Millis),
+    /// At this time, an operator raises the duplicate window tenfold.
+    RaisedWindow(Millis),
+}
+
+impl Disturbance {
+    /// Returns the time until it next happens.
+    pub(crate) fn delay(self) -> Millis {
+        match self {
+            Self::ForeignTraffic(_) => 1_000,
+            Self::Resets(delay) | Self::RaisedWindow(delay) => delay,
+        }
+    }
+}
+
+impl Simulator {
+    pub(crate) fn disturb(&mut self, disturbance: Disturbance) {
+        let server_time = START_TIME + self.now;
+        match disturbance {
+            Disturbance::ForeignTraffic(count) => self.stream.store_foreign(count, server_time),
+            Disturbance::Resets(_) => {
+                for daemon in 0..self.daemons.len() {
+                    if self.daemons[daemon].is_alive {
+                        self.disconnect(daemon);
+                    }
+                }
+            }
+            Disturbance::RaisedWindow(_) => {
+                self.other_stream.raise_window(server_time);
+                return self.stream.raise_window(server_time);
+            }
+        }
+        self.schedule(disturbance.delay(), SimEvent::Disturb(disturbance));
+    }
 }

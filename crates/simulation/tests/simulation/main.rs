@@ -12,7 +12,8 @@
 //! | `refusals` | a last stage, in which acceptable events have a time limit while the stream refuses others |
 //! | `daemon` | simulated daemons, which perform the state machines' effects |
 //! | `connection` | a daemon's connection to the server |
-//! | `link` | the rate and the delay of that connection, and scripted runs that measure its use |
+//! | `link` | the rate and the delay of that connection, its resets and other publishers, and scripted runs |
+//! | `lookups` | the searches of the stream on that connection |
 //! | `stream_model` | the model of the stream |
 //! | `database`, `rng` | deterministic SQLite and random numbers |
 //! | `oracle` | the expected state and the invariant checks |
@@ -40,6 +41,7 @@ mod database;
 mod faults;
 mod injected_bugs;
 mod link;
+mod lookups;
 mod oracle;
 mod pipeline;
 mod plan;

@@ -8,7 +8,7 @@ use outboxd_event::Millis;
 use outboxd_event::rate_limiter::MaxRate;
 
 use super::faults::Fault;
-use super::link::Link;
+use super::link::{Disturbance, Link};
 use super::refusals::PlannedRefusals;
 use super::rng::Rng;
 
@@ -130,6 +130,7 @@ pub(crate) struct SeedPlan {
     pub(crate) service_time: Millis,
     /// The link to the server, or `None` if only a few milliseconds of jitter separate the two.
     pub(crate) link: Option<Link>,
+    pub(crate) disturbances: Vec<Disturbance>,
     /// The length of the filler in each event's payload.
     pub(crate) payload_bytes: usize,
     pub(crate) hold: bool,
@@ -213,6 +214,7 @@ impl SeedPlan {
             duplicate_window: rng.pick(&[10_000, 30_000, 120_000]),
             service_time: if burst == Some(Burst::ManyAggregates) { 1 } else { 0 },
             link: None,
+            disturbances: Vec::new(),
             payload_bytes: 0,
             hold: !rng.one_in(4),
             shuffles_inserts: seed % 4 == 3,
@@ -222,10 +224,7 @@ impl SeedPlan {
             refusals: PlannedRefusals::random(&mut rng),
             only: None,
         };
-        // The quarantine tells events apart by short differences in their delays, which a slow lookup exceeds. Behind a
-        // link, an event that crashes the daemon can therefore keep the other quarantined events from being sent.
-        let has_crash_event = plan.faults.iter().any(|planned| planned.fault == Fault::WriteCrashEvent);
-        if rng.one_in(5) && !has_crash_event { plan.with_random_link(&mut rng) } else { plan }
+        if rng.one_in(5) { plan.with_random_link(&mut rng) } else { plan }
     }
 
     /// Puts the server behind a link. The lease and `ack_wait` get their defaults, because shorter ones assume a fast
@@ -233,7 +232,19 @@ impl SeedPlan {
     fn with_random_link(self, rng: &mut Rng) -> Self {
         let link = Some(rng.pick(&Link::ALL));
         let payload_bytes = rng.pick(&[0, 300, 2_000]);
-        Self { link, payload_bytes, lease: 30_000, ack_wait: 5_000, ..self }
+        let mut disturbances = Vec::new();
+        if rng.one_in(2) {
+            disturbances.push(Disturbance::ForeignTraffic(rng.pick(&[5, 30])));
+        }
+        if rng.one_in(3) {
+            disturbances.push(Disturbance::Resets(rng.between(15_000, 40_000)));
+        }
+        if rng.one_in(6) {
+            disturbances.push(Disturbance::RaisedWindow(rng.between(0, 60_000)));
+        }
+        // The time limits of the last stage assume an undisturbed link.
+        let refusals = self.refusals.filter(|_| disturbances.is_empty());
+        Self { link, disturbances, refusals, payload_bytes, lease: 30_000, ack_wait: 5_000, ..self }
     }
 
     /// Returns the order in which a transaction inserts its events. `first` is the number of its first event.

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use outboxd_event::jetstream::message::WireMessage;
-use outboxd_event::jetstream::types::{LookupRequest, RequestId};
 use outboxd_event::{Millis, time};
 use outboxd_relay::leader::election::LeaderInput;
 use outboxd_relay::leader::jobs::LeaderJob;
@@ -20,7 +19,8 @@ use super::daemon::{Configuration, Daemon, ReaderJob, WriterJob};
 use super::database::Database;
 use super::faults::{ActiveFault, Fault};
 use super::injected_bugs::InjectedBug;
-use super::link::{Link, Traffic};
+use super::link::{Disturbance, Link, Traffic};
+use super::lookups::Lookup;
 use super::oracle::{ExpectedEvent, Oracle, Snapshot};
 use super::plan::{self, EffectKind, Phase, PlannedCommit, PlannedEvent, Poison, SeedPlan, Trigger};
 use super::refusals::{FIRST_REFUSED, REFUSED_SUFFIX, RefusalStep};
@@ -40,6 +40,7 @@ pub(crate) enum SimEvent {
     /// Every daemon probes the stream.
     RefreshStreams,
     Refusals(RefusalStep),
+    Disturb(Disturbance),
 
     /// A daemon starts.
     Start,
@@ -127,10 +128,7 @@ pub(crate) enum SimEvent {
     },
     Search {
         daemon: usize,
-        connection: u64,
-        incarnation: u64,
-        requests: Vec<(RequestId, usize)>,
-        lookups: Vec<LookupRequest>,
+        lookup: Box<Lookup>,
     },
 }
 
@@ -152,6 +150,7 @@ impl SimEvent {
             | SimEvent::FollowUpFault(_)
             | SimEvent::RefreshStreams
             | SimEvent::Refusals(_)
+            | SimEvent::Disturb(_)
             | SimEvent::Start => None,
             // The network and the server keep running while a daemon is frozen or dead.
             SimEvent::ServerReceive { .. } => None,
@@ -180,6 +179,8 @@ impl SimEvent {
 pub(crate) const START_TIME: Millis = 1_800_000_000_000;
 /// All events must be delivered within this time after the last fault.
 const DELIVERY_TIMEOUT: Millis = 300_000;
+/// The same on a link with [`Disturbance`]s, which never end. One lookup can take ten minutes there.
+const DISTURBED_DELIVERY_TIMEOUT: Millis = 3_600_000;
 /// Queries for the aggregates with pending events and with failed events.
 const PENDING: &str = "SELECT aggregate_id FROM outbox_events WHERE status = 'pending'";
 const FAILED: &str = "SELECT aggregate_id FROM outbox_events WHERE status = 'failed'";
@@ -317,6 +318,9 @@ impl Simulator {
         world.sync_database();
         world.schedule(0, SimEvent::Start);
         world.schedule(0, SimEvent::RefreshStreams);
+        for disturbance in &plan.disturbances {
+            world.schedule(disturbance.delay(), SimEvent::Disturb(*disturbance));
+        }
         world
     }
 
@@ -343,6 +347,7 @@ impl Simulator {
 
     /// Runs until all events are delivered or an invariant is violated.
     pub(crate) fn run_to_end(&mut self) {
+        let timeout = if self.plan.disturbances.is_empty() { DELIVERY_TIMEOUT } else { DISTURBED_DELIVERY_TIMEOUT };
         while self.oracle.violation.is_none() {
             self.steps += 1;
             if self.is_finished() {
@@ -352,8 +357,7 @@ impl Simulator {
             if !self.step() {
                 break;
             }
-            if self.fault_free_since.is_some_and(|since| self.now - since > DELIVERY_TIMEOUT) || self.steps > MAX_STEPS
-            {
+            if self.fault_free_since.is_some_and(|since| self.now - since > timeout) || self.steps > MAX_STEPS {
                 let waited = self.now - self.fault_free_since.unwrap_or(self.now);
                 return self.oracle.on_timeout(self.database.conn(), waited);
             }
@@ -436,6 +440,7 @@ impl Simulator {
             }
             SimEvent::RefreshStreams => self.refresh_streams(),
             SimEvent::Refusals(step) => self.on_refusal_step(step),
+            SimEvent::Disturb(disturbance) => self.disturb(disturbance),
             SimEvent::Start => self.start_daemon(),
             SimEvent::LeaderInput { daemon, input } => self.step_leader(daemon, *input),
             SimEvent::LeaderWrite { daemon, job } => self.submit_write(daemon, WriterJob::Leader(job)),
@@ -458,9 +463,7 @@ impl Simulator {
             SimEvent::ReadBack { daemon, connection, id, seq, duplicate } => {
                 self.read_back(daemon, connection, id, seq, duplicate)
             }
-            SimEvent::Search { daemon, connection, incarnation, requests, lookups } => {
-                self.search(daemon, connection, incarnation, requests, &lookups);
-            }
+            SimEvent::Search { daemon, lookup } => self.search(daemon, lookup),
         }
     }
 

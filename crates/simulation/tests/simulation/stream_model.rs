@@ -12,14 +12,15 @@
 //!   it gets no reply.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use outboxd_event::Millis;
 use outboxd_event::jetstream::head::MessageHead;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::message::WireMessage;
+use outboxd_event::jetstream::search::StoredAt;
 use outboxd_event::jetstream::stored_event::{StoredEvent, StoredEventPage};
-use outboxd_event::jetstream::subject::matches;
 
 /// A stored message.
 #[derive(Clone, Debug)]
@@ -164,6 +165,36 @@ impl StreamModel {
         PublishReply { body: Some(ack), stored: (first..=self.last_seq).collect(), counts_as_attempt: false }
     }
 
+    /// Stores messages of another source.
+    pub(crate) fn store_foreign(&mut self, count: usize, now: Millis) {
+        if self.is_full(count) {
+            return;
+        }
+        let head = MessageHead::new("events.other", "other:1", 0);
+        let subject = head.subject().to_owned();
+        let message = StoredMessage { subject, msg_id: head.msg_id().into(), body: Bytes::new(), head, stored_at: now };
+        for _ in 0..count {
+            self.last_seq += 1;
+            self.messages.insert(self.last_seq, message.clone());
+        }
+    }
+
+    /// Raises the duplicate window tenfold, which does not bring forgotten IDs back.
+    pub(crate) fn raise_window(&mut self, now: Millis) {
+        self.ids.retain(|_, (_, first)| now - *first < self.duplicate_window);
+        self.duplicate_window *= 10;
+    }
+
+    pub(crate) fn range(&self, range: RangeInclusive<u64>) -> impl Iterator<Item = (StoredAt, &StoredMessage)> {
+        let stored_at =
+            |stream_seq, message: &StoredMessage| StoredAt { stream_seq, nanos: message.stored_at * 1_000_000 };
+        self.messages.range(range).map(move |(seq, message)| (stored_at(*seq, message), message))
+    }
+
+    pub(crate) fn first_from(&self, seq: u64) -> Option<StoredAt> {
+        self.range(seq..=u64::MAX).next().map(|(stored_at, _)| stored_at)
+    }
+
     fn error(&self, code: u32, err_code: u32, description: &str) -> ReplyBody {
         let error = format!(r#"{{"code":{code},"err_code":{err_code},"description":"{description}"}}"#);
         Some(format!(r#"{{"error":{error},"stream":"{}","seq":0}}"#, self.name))
@@ -172,12 +203,6 @@ impl StreamModel {
     /// `STREAM.MSG.GET` by sequence.
     pub(crate) fn get(&self, seq: u64) -> Option<&StoredMessage> {
         self.messages.get(&seq)
-    }
-
-    /// `STREAM.MSG.GET` with `next_by_subj`.
-    pub(crate) fn next_by_subject(&self, filter: &str, from: u64) -> Option<(u64, &StoredMessage)> {
-        let mut later = self.messages.range(from..);
-        later.find(|(_, message)| matches(filter, &message.subject)).map(|(seq, message)| (*seq, message))
     }
 
     /// Scans one page backwards from `before`. Returns the events of `source` in it and the page's lowest sequence.

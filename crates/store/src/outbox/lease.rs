@@ -21,7 +21,7 @@ use std::ops::Range;
 
 use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 
-use crate::outbox::{floors, pause, rows, status};
+use crate::outbox::{floors, pause, recovered, rows, status};
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::span;
@@ -85,6 +85,8 @@ pub struct LeaseRequest {
     /// created at `stream_created`.
     pub lower_bound: u64,
     pub stream_created: String,
+    /// That stream's duplicate window.
+    pub duplicate_window: Millis,
 }
 
 /// A granted lease, with the requested rows that were still pending.
@@ -125,6 +127,8 @@ pub struct RecordRequest {
     pub finished: Vec<LeaseToken>,
     /// Rows that are released although they may be stored in the stream.
     pub in_doubt: Vec<InDoubtRow>,
+    /// The quarantined row that is sent after this write.
+    pub sent_alone: Option<Seq>,
 }
 
 impl RecordRequest {
@@ -172,27 +176,40 @@ fn revoke_leases(tx: &Transaction<'_>, publisher: Option<usize>, crashed: bool) 
         ON CONFLICT (seq) DO UPDATE SET crashes = crashes + excluded.crashes,
             stream_created = CASE WHEN floor < 0 THEN excluded.stream_created ELSE stream_created END,
             floor = CASE WHEN floor < 0 THEN excluded.floor ELSE min(floor, excluded.floor) END";
+    const IS_IN_DOUBT: &str = "SELECT 1 FROM outboxd_suspects WHERE seq = ?1 AND floor >= 0";
     const STEP: &str = "recover abandoned leases";
     let publisher = publisher.map(|publisher| publisher as i64);
     let leases: Vec<(Millis, String, i64, String)> = tx.fetch_all(REVOKE, [publisher], |r| r.try_into()).step(STEP)?;
     let mut leased = Vec::new();
     for (leased_at, seqs, lower_bound, created) in &leases {
-        leased.extend(rows_in_lease(tx, seqs, *leased_at)?.into_iter().map(|seq| (seq, lower_bound, created)));
+        let rows = rows_in_lease(tx, seqs, *leased_at)?;
+        leased.extend(rows.into_iter().map(|seq| (seq, *leased_at, lower_bound, created)));
     }
     // A row can be in two leases. The sort is stable, so the older one stays first.
     leased.sort_by_key(|(seq, ..)| *seq);
     let mut pending = tx.prepare_cached(PENDING).step(STEP)?;
     let mut mark_in_doubt = tx.prepare_cached(MARK_IN_DOUBT).step(STEP)?;
+    let mut sent_alone = meta::SENT_ALONE.get(tx)?.filter(|alone| leased.iter().any(|(seq, ..)| seq == alone));
+    if let Some(seq) = sent_alone {
+        meta::SENT_ALONE.delete(tx)?;
+        sent_alone = pending.exists([seq]).step(STEP)?.then_some(seq);
+    }
     let mut heads = HashSet::new();
-    let mut recovered = 0;
-    for (seq, lower_bound, created) in leased {
+    let mut first_in_doubt = Vec::new();
+    let mut count = 0;
+    for (seq, leased_at, lower_bound, created) in leased {
         let key = pending.query_row([seq], |row| rows::key(row, 0)).optional().step(STEP)?;
         let Some(key) = key else { continue };
-        // Only the first leased row of an aggregate can have been in flight on its own. The others were waiting for it.
-        let in_flight = heads.insert(key) && crashed;
-        recovered += mark_in_doubt.execute((seq, in_flight, lower_bound, created)).step(STEP)?;
+        if !tx.exists(IS_IN_DOUBT, [seq]).step(STEP)? {
+            first_in_doubt.push((seq, leased_at));
+        }
+        // Only the first leased row of an aggregate can have been in flight on its own. The others were waiting for it,
+        // and all rows wait for one that is sent alone.
+        let in_flight = sent_alone.is_none_or(|alone| alone == seq) && heads.insert(key);
+        count += mark_in_doubt.execute((seq, in_flight && crashed, lower_bound, created)).step(STEP)?;
     }
-    Ok(recovered)
+    recovered::record(tx, &first_in_doubt)?;
+    Ok(count)
 }
 
 /// Returns whether any lease is unexpired at `now`, in which case a frozen leader could still publish when it resumes.
@@ -220,6 +237,7 @@ pub fn lease(tx: &Transaction<'_>, request: &LeaseRequest) -> Result<Fenced<Leas
     if seqs.is_empty() && request.open_range.is_empty() {
         return Ok(Fenced::Applied(LeaseGrant { token: 0, seqs }));
     }
+    recovered::record_window(tx, request.duplicate_window)?;
     let mut text = format_ranges(&seqs);
     if !request.open_range.is_empty() {
         let Range { start, end } = request.open_range;
@@ -311,6 +329,9 @@ pub fn record_results(tx: &Transaction<'_>, request: &RecordRequest) -> Result<F
     floors::end_passed(tx, request.published())?;
     clear_in_doubt(tx, request)?;
     mark_in_doubt(tx, &request.in_doubt)?;
+    if let Some(seq) = request.sent_alone {
+        meta::SENT_ALONE.set(tx, seq)?;
+    }
     for token in &request.finished {
         tx.execute_cached(DELETE_LEASE, (token, request.epoch)).step(STEP)?;
     }

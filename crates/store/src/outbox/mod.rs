@@ -4,7 +4,8 @@
 //! then leased and marked as published by [`lease`]. [`generation`] and [`pause`] guard those writes, and [`subjects`]
 //! keeps the subject templates under which an in-doubt event may be stored. `destinations` has the streams and sources,
 //! and [`versions`] the version counters. [`status`] has every change of an event's status. [`derived_ids`] gives
-//! the events of an inbox's handler their ids. [`version_order`] orders the events of an aggregate.
+//! the events of an inbox's handler their ids. [`version_order`] orders the events of an aggregate. [`recovered`] has the
+//! age of the rows that a crash has left in doubt.
 //!
 //! [`operations`] and [`replay`] implement operator commands, which [`audit`] records. [`reconcile`] repairs an outbox
 //! that was restored from a backup, and [`stream_history`] tells whether it has ever published to a stream.
@@ -39,6 +40,7 @@ pub mod pause;
 pub mod private_stream;
 pub mod provisional;
 pub mod reconcile;
+pub mod recovered;
 pub mod repeats;
 pub mod replay;
 pub mod rollback;

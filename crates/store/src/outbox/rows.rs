@@ -15,6 +15,7 @@ use rusqlite::{Connection, OptionalExtension, Row};
 
 use super::lost_locations;
 use super::version_order::{self, OrderCheck};
+use crate::outbox::recovered;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{as_text, lossy, text};
@@ -513,7 +514,11 @@ fn read_in_doubt_state(conn: &Connection, event: &mut PendingEvent) -> rusqlite:
         event.crashes = count(row, 0)?;
         event.replay = unsigned(1)?.unwrap_or(0);
         // A negative lower bound marks a row that has not been sent since it became pending again.
-        event.in_doubt = unsigned(2)?.map(|lower_bound| Box::new(InDoubt { lower_bound, stream_created, subjects }));
+        let Some(lower_bound) = unsigned(2)? else { return Ok(()) };
+        // A replay or a restore has written any other record.
+        let is_from_lease = !stream_created.is_empty() && subjects.is_empty();
+        let first_attempt = if is_from_lease { recovered::first_attempt(conn, event.seq, lower_bound)? } else { None };
+        event.in_doubt = Some(Box::new(InDoubt { lower_bound, stream_created, subjects, first_attempt }));
         Ok(())
     })
 }

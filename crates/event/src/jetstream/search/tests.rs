@@ -1,6 +1,7 @@
 use super::index::CAPACITY;
 use super::*;
-use crate::{Refill, SearchLimit, StreamLocation};
+use crate::jetstream::types::{EarlierAttempts, RecentAttempt};
+use crate::{FirstAttempt, Refill, SearchLimit, StreamLocation};
 
 const CREATED: &str = "2026-01-01T00:00:00Z";
 
@@ -12,6 +13,7 @@ fn lookup(id: &str, lower_bound: u64) -> LookupRequest {
         msg_id: format!("s:{id}"),
         payload: "{}".into(),
         refill: None,
+        attempts: EarlierAttempts::default(),
         lower_bound,
         stream_created,
     }
@@ -32,7 +34,7 @@ fn search_refilled(search: Option<(&str, u64)>, stored_at: u64) -> (LookupResult
     let mut reads = 0;
     loop {
         let stream_seq = match search.step(&index) {
-            SearchStep::Done => return (search.into_results().remove(0), reads),
+            SearchStep::Done => return (search.results()[0].clone(), reads),
             SearchStep::Fetch(locations) => locations[0].stream_seq,
             SearchStep::Scan(gap) => {
                 index.cover(*gap.start()..gap.start() + 1);
@@ -67,7 +69,7 @@ fn message_is_missing_only_after_a_scan_to_the_end() {
     assert_eq!(search.next(), Some(900));
     search.advance(901);
     assert_eq!(search.next(), None);
-    assert_eq!(search.into_results(), [LookupResult::Stored { stream_seq: 12 }, LookupResult::Missing]);
+    assert_eq!(search.results(), [LookupResult::Stored { stream_seq: 12 }, LookupResult::Missing]);
 }
 
 #[test]
@@ -84,7 +86,7 @@ fn matching_payload_wins_over_an_earlier_collision() {
     for (seq, id, body) in [(1, "s:a", "other"), (2, "s:b", "other"), (3, "s:a", "{}"), (4, "s:b", "third")] {
         search.compare(seq, id, body.as_bytes());
     }
-    let results = search.into_results();
+    let results = search.results();
     assert_eq!(results[0], LookupResult::Stored { stream_seq: 3 });
     assert!(matches!(results[1], LookupResult::Collision { stream_seq: 2, .. }), "{results:?}");
 }
@@ -137,5 +139,116 @@ fn suspended_search_keeps_its_progress_when_the_index_overflows() {
         let mut resumed = StreamSearch::new(CREATED, last, &again);
         resumed.resume(&mut index);
         assert_eq!(resumed.step(&index), SearchStep::Scan(next..=last));
+    }
+}
+
+const WINDOW: Duration = Duration::from_secs(120);
+
+fn stored_at(stream_seq: u64, millis: Millis) -> StoredAt {
+    StoredAt { stream_seq, nanos: millis * 1_000_000 }
+}
+
+fn attempt(seconds_ago: u64, lower_bound: u64) -> Option<RecentAttempt> {
+    let first = FirstAttempt { at: 0, lower_bound, duplicate_window: WINDOW };
+    Some(RecentAttempt { first, age: Duration::from_secs(seconds_ago) })
+}
+
+/// Returns the first step of a search at the time 100 s, in a stream that ends at 9,000.
+fn first_step(attempts: EarlierAttempts, index: &mut SearchIndex) -> SearchStep {
+    let requests = [LookupRequest { attempts, ..lookup("a", 10) }];
+    let mut search = StreamSearch::new(CREATED, 9_000, &requests).started_at(100_000);
+    search.resume(index);
+    search.step(index)
+}
+
+/// Returns an index that has read up to message 50 and ten empty sequences, and has seen the stream end at 100 and 700.
+fn used_index() -> SearchIndex {
+    let mut index = SearchIndex::new(CREATED, &[lookup("a", 10)]);
+    index.record_end(StreamEnd { asked_at: 0, last_seq: 100, server_time: 1_000_000 });
+    index.record_end(StreamEnd { asked_at: 20_000, last_seq: 700, server_time: 1_020_000 });
+    index.cover_until(11, stored_at(50, 900_000));
+    index.cover(11..61);
+    index
+}
+
+#[test]
+fn index_is_inherited_only_if_its_newest_message_is_unchanged() {
+    for (found, next) in [
+        (Some(stored_at(50, 900_000)), 51),
+        (Some(stored_at(50, 900_001)), 11),
+        (Some(stored_at(51, 900_000)), 11),
+        (None, 11),
+    ] {
+        let mut index = used_index();
+        index.hand_on();
+        assert_eq!(index.unverified_seq(), Some(50));
+        index.verify(found);
+        assert_eq!(index.unverified_seq(), None);
+        assert_eq!(first_step(EarlierAttempts::default(), &mut index), SearchStep::Scan(next..=9_000), "{found:?}");
+    }
+}
+
+#[test]
+fn refill_does_not_use_an_inherited_index() {
+    let refill =
+        [LookupRequest { refill: Some(Box::new(Refill { locations: vec![], search: None })), ..lookup("a", 0) }];
+    let mut index = used_index();
+    assert!(index.applies_to(CREATED, &refill));
+    index.hand_on();
+    assert!(!index.applies_to(CREATED, &refill));
+    assert!(index.successor(CREATED, &refill).applies_to(CREATED, &refill));
+}
+
+#[test]
+fn search_ends_where_the_stream_ended_when_the_last_attempt_was_settled() {
+    let settled = |seconds| EarlierAttempts { settled_for: Some(Duration::from_secs(seconds)), ..Default::default() };
+    let mut index = used_index();
+    for (seconds, last) in [(100, 101), (99, 701), (80, 701), (79, 9_000)] {
+        assert_eq!(first_step(settled(seconds), &mut index), SearchStep::Scan(61..=last));
+    }
+    // The stream had been rolled back, and has got its older messages again.
+    index.cover_until(61, stored_at(101, 950_000));
+    assert_eq!(first_step(settled(100), &mut index), SearchStep::Scan(102..=9_000));
+}
+
+#[test]
+fn attempt_after_a_settled_lookup_has_its_own_lower_bound_while_the_index_lasts() {
+    let attempts = EarlierAttempts { restart: attempt(70, 8_000), ..Default::default() };
+    let mut index = used_index();
+    assert_eq!(first_step(attempts, &mut index), SearchStep::Scan(8_001..=9_000));
+    index.hand_on();
+    index.verify(None);
+    index.record_end(StreamEnd { asked_at: 100_000, last_seq: 9_000, server_time: 1_100_000 });
+    assert_eq!(first_step(attempts, &mut index), SearchStep::Scan(11..=9_000));
+}
+
+#[test]
+fn search_is_skipped_only_if_every_condition_holds_for_every_message() {
+    let with = |recent| LookupRequest { attempts: EarlierAttempts { recent, ..Default::default() }, ..lookup("b", 10) };
+    let result = |other: LookupRequest, window: Duration, server_age: Millis| {
+        let requests = [LookupRequest { msg_id: "s:a".into(), ..with(attempt(1, 10)) }, other];
+        let mut search = StreamSearch::new(CREATED, 900, &requests);
+        if let Some(skip) = search.may_skip(window) {
+            search.try_skip(skip, 1_000_000, 1_000_000 + server_age);
+        }
+        search.next().is_none().then(|| search.results()[0].clone())
+    };
+    let skipped = |seconds| Some(LookupResult::Skipped { age: Duration::from_secs(seconds) });
+    let recent = || with(attempt(20, 10));
+    assert_eq!(result(recent(), WINDOW, 5_000), skipped(20));
+    assert_eq!(result(recent(), WINDOW, 59_000), skipped(59));
+    let refill = Some(Box::new(Refill { locations: vec![], search: None }));
+    for (case, other, window, server_age) in [
+        ("unknown", with(None), WINDOW, 0),
+        ("refilled", LookupRequest { refill, ..recent() }, WINDOW, 0),
+        ("another stream", LookupRequest { stream_created: "earlier".into(), ..recent() }, WINDOW, 0),
+        ("truncated", with(attempt(20, 901)), WINDOW, 0),
+        ("raised window", recent(), 2 * WINDOW, 0),
+        ("lowered window", recent(), WINDOW / 3, 0),
+        ("old by our clock", with(attempt(60, 10)), WINDOW, 0),
+        ("old by the server's clock", recent(), WINDOW, 60_000),
+        ("in the future", recent(), WINDOW, -1),
+    ] {
+        assert_eq!(result(other, window, server_age), None, "{case}");
     }
 }

@@ -29,7 +29,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use foldhash::HashMap;
 
 use self::slots::Slots;
+use crate::publisher::settings::millis;
 use outboxd_event::jetstream::in_flight::InFlightMap;
+use outboxd_event::link::longest_transit;
 use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
 use outboxd_store::outbox::lease::LeaseToken;
 
@@ -52,6 +54,18 @@ pub enum LookupState {
     Needed,
     /// A lookup on this connection generation did not find it. The next connection may reach a stream that has it.
     MissingOn(u64),
+    /// Like `MissingOn`, and no earlier attempt can still arrive.
+    SettledOn(u64),
+    /// The lookup on this connection generation has left it to the server to deduplicate the event.
+    SkippedOn(u64),
+}
+
+/// The quarantined row that is sent next. The database records it first, so that a crash counts only against that row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SentAlone {
+    Unrecorded(Seq),
+    Recording(Seq),
+    Recorded(Seq),
 }
 
 /// The events of a request. There is nearly always just one, which is stored inline.
@@ -155,6 +169,8 @@ struct AggregateQueue {
     unbatched_until: Seq,
     /// Whether a row had [`UNBATCHED_CRASHES`]. All in-doubt rows are then sent individually.
     has_repeated_crashes: bool,
+    /// Whether the next row may be stored although its lookup is over. A known ID would reject a whole batch.
+    may_be_stored: bool,
     in_send_order: bool,
 }
 
@@ -220,19 +236,30 @@ pub struct RequestOptions {
     pub max_bytes: usize,
     /// How long a row can be in doubt and still be resent without a lookup, relying on the duplicate window.
     pub lookup_after: Millis,
+    /// The bytes that a request waits behind.
+    pub queued_bytes: usize,
     /// The generation of the current connection.
     pub generation: u64,
 }
 
 impl RequestOptions {
     fn needs_lookup(&self, row: &LeasedEvent, now: Millis) -> bool {
-        let is_in_doubt = match row.lookup {
-            LookupState::NotNeeded => false,
-            LookupState::Needed => true,
-            LookupState::MissingOn(connection) => connection != self.generation,
+        let arrives_at = match row.lookup {
+            LookupState::Needed => return true,
+            LookupState::MissingOn(generation)
+            | LookupState::SettledOn(generation)
+            | LookupState::SkippedOn(generation)
+                if generation != self.generation =>
+            {
+                return true;
+            }
+            LookupState::SettledOn(_) => return false,
+            LookupState::NotNeeded | LookupState::MissingOn(_) => now,
+            // A lookup is skipped only on a slow link.
+            LookupState::SkippedOn(_) => now + millis(longest_transit(self.queued_bytes + row.event.approx_size())),
         };
         // A time in the future means that the clock jumped backwards, so the real age is unknown.
-        is_in_doubt || row.in_doubt_since.is_some_and(|since| since > now || now - since >= self.lookup_after)
+        row.in_doubt_since.is_some_and(|since| since > now || arrives_at - since >= self.lookup_after)
     }
 }
 
@@ -271,6 +298,7 @@ pub struct AggregateQueues {
     /// The part of `in_flight` that is being looked up.
     looking_up: usize,
     exclusive_in_flight: bool,
+    sent_alone: Option<SentAlone>,
     /// When the first quarantined row was read, which is soon after startup.
     quarantine_start: Option<Millis>,
 }

@@ -4,7 +4,7 @@
 
 use crate::publisher::queues::{
     AggregateKey, AggregateQueue, AggregateQueues, BlockState, InFlightRequest, LeasedEvent, LeasedEvents, LookupState,
-    Millis, QUARANTINE_CRASHES, RequestKind, RequestOptions, Seq, pop_due,
+    Millis, QUARANTINE_CRASHES, RequestKind, RequestOptions, SentAlone, Seq, pop_due,
 };
 use outboxd_event::jetstream::types::RequestId;
 
@@ -15,7 +15,8 @@ impl AggregateQueue {
     /// the duplicate ID rejects the batch. But a batch hides which of its events crashes the daemon.
     fn may_batch(&self, row: &LeasedEvent) -> bool {
         let may_cause_crash = self.has_repeated_crashes && row.event.in_doubt.is_some();
-        !may_cause_crash && self.slots.of(row.event.seq) > self.unbatched_until
+        let may_be_stored = self.may_be_stored && matches!(row.lookup, LookupState::SkippedOn(_));
+        !may_cause_crash && !may_be_stored && self.slots.of(row.event.seq) > self.unbatched_until
     }
 }
 
@@ -82,10 +83,18 @@ impl AggregateQueues {
         } else {
             RequestKind::Unbatched
         };
-        if kind == RequestKind::Exclusive && self.in_flight > 0 {
-            queue.in_send_order = true;
-            self.send_order.push_front(key);
-            return None;
+        if kind == RequestKind::Exclusive {
+            let seq = head.event.seq;
+            let is_recorded = self.sent_alone == Some(SentAlone::Recorded(seq));
+            if self.in_flight > 0 || !is_recorded {
+                if self.in_flight == 0 && self.sent_alone != Some(SentAlone::Recording(seq)) {
+                    self.sent_alone = Some(SentAlone::Unrecorded(seq));
+                }
+                queue.in_send_order = true;
+                self.send_order.push_front(key);
+                return None;
+            }
+            self.sent_alone = None;
         }
         let (max_rows, max_bytes) = match kind {
             // One scan covers all rows, so the batch limits do not apply.
@@ -116,6 +125,27 @@ impl AggregateQueues {
         let request_id =
             self.requests.insert(InFlightRequest { key, rows, sent_at: now, generation: options.generation, kind });
         Some((request_id, self.requests.get(request_id)?))
+    }
+
+    /// Returns the quarantined row that waits to be recorded. The caller writes it, and then calls
+    /// [`AggregateQueues::mark_sent_alone`].
+    pub(crate) fn take_sent_alone(&mut self) -> Option<Seq> {
+        let Some(SentAlone::Unrecorded(seq)) = self.sent_alone else { return None };
+        self.sent_alone = Some(SentAlone::Recording(seq));
+        Some(seq)
+    }
+
+    pub(crate) fn mark_sent_alone(&mut self, seq: Seq) {
+        if self.sent_alone == Some(SentAlone::Recording(seq)) {
+            self.sent_alone = Some(SentAlone::Recorded(seq));
+        }
+    }
+
+    /// Sets whether the next rows of a queue, whose lookup was skipped, may be stored and are therefore sent singly.
+    pub(crate) fn set_may_be_stored(&mut self, key: &AggregateKey, may_be_stored: bool) {
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.may_be_stored = may_be_stored;
+        }
     }
 
     /// Returns the rows of all running lookups to their queues. The rows remain in doubt.

@@ -24,8 +24,14 @@ fn row(seq: Seq, crashes: u32, due_at: Option<Millis>) -> PendingEvent {
         attempt_count: 0,
         failing_since: None,
         crashes,
-        in_doubt: (crashes > 0)
-            .then(|| Box::new(InDoubt { lower_bound: 0, stream_created: String::new(), subjects: String::new() })),
+        in_doubt: (crashes > 0).then(|| {
+            Box::new(InDoubt {
+                lower_bound: 0,
+                stream_created: String::new(),
+                subjects: String::new(),
+                first_attempt: None,
+            })
+        }),
         replay: 0,
         refill: None,
         oversize: None,
@@ -76,7 +82,13 @@ fn in_doubt_row_is_not_read_until_it_is_recorded() {
             lookup: LookupState::NotNeeded,
         });
     }
-    let options = RequestOptions { max_messages: 1, max_bytes: 1 << 20, lookup_after: Millis::MAX, generation: 1 };
+    let options = RequestOptions {
+        max_messages: 1,
+        max_bytes: 1 << 20,
+        lookup_after: Millis::MAX,
+        queued_bytes: 0,
+        generation: 1,
+    };
     let (request_id, _) = queues.next_request(NOW, 100, options).expect("the first row");
     // The connection is lost. The second row is released first, then the first row, whose ack is missing.
     assert_eq!(queues.release_all().1.len(), 1);
@@ -111,7 +123,17 @@ fn quarantined_rows_are_delayed_and_sent_alone() {
             lookup: LookupState::NotNeeded,
         });
     }
-    let options = RequestOptions { max_messages: 1, max_bytes: 1 << 20, lookup_after: Millis::MAX, generation: 1 };
+    let options = RequestOptions {
+        max_messages: 1,
+        max_bytes: 1 << 20,
+        lookup_after: Millis::MAX,
+        queued_bytes: 0,
+        generation: 1,
+    };
+    assert!(queues.next_request(now, 100, options).is_none());
+    let seq = queues.take_sent_alone().expect("the row is recorded first");
+    assert!(queues.next_request(now, 100, options).is_none() && queues.take_sent_alone().is_none());
+    queues.mark_sent_alone(seq);
     let (_, request) = queues.next_request(now, 100, options).unwrap();
     assert!(request.kind == RequestKind::Exclusive && request.rows.len() == 1, "{request:?}");
     assert!(queues.next_request(now, 100, options).is_none());
@@ -188,7 +210,13 @@ fn leased_row_is_not_rescheduled_after_a_clock_jump() {
 
 #[test]
 fn aggregate_counts_as_parked_until_an_event_is_stored() {
-    let options = RequestOptions { max_messages: 1, max_bytes: 1 << 20, lookup_after: Millis::MAX, generation: 1 };
+    let options = RequestOptions {
+        max_messages: 1,
+        max_bytes: 1 << 20,
+        lookup_after: Millis::MAX,
+        queued_bytes: 0,
+        generation: 1,
+    };
     let mut queues = AggregateQueues::new(true, true);
     let event = row(1, 0, None);
     let key = event.key.clone();

@@ -6,7 +6,7 @@ use super::super::faults::ActiveFault;
 use super::super::plan::{PlannedCommit, PlannedEvent, RateSettings, SeedPlan};
 use super::super::refusals::{FIRST_REFUSED, REFUSED_SUFFIX};
 use super::super::simulator::{SimEvent, Simulator};
-use super::Link;
+use super::{Disturbance, Link};
 
 const ACK_WAIT: Millis = 5_000;
 
@@ -33,6 +33,7 @@ fn start(link: Link, payload_bytes: usize) -> Simulator {
         duplicate_window: 120_000,
         service_time: 0,
         link: Some(link),
+        disturbances: Vec::new(),
         payload_bytes,
         hold: true,
         shuffles_inserts: false,
@@ -240,4 +241,54 @@ fn event_that_crashes_the_daemon_is_singled_out_of_a_backlog() {
     run_until(&mut world, |world| world.traffic.stored.len() >= 99);
     let crashes = world.daemons.iter().filter(|daemon| !daemon.is_alive).count();
     assert!(crashes <= 4, "{crashes} crashes");
+}
+
+/// Kills a daemon on LTE-M that has stored 20 of 100 events, and keeps it down while others publish 30 events a second.
+fn crash_beside_foreign_traffic(duplicate_window: Millis, downtime: Millis) -> Simulator {
+    let mut world = start(Link::LTE_M, 300);
+    world.stream.duplicate_window = duplicate_window;
+    world.disturb(Disturbance::ForeignTraffic(30));
+    wait(&mut world, 31_000);
+    write(&mut world, Aggregates::Several(5), 100);
+    run_until(&mut world, |world| world.traffic.stored.len() >= 20);
+    world.crash(0);
+    run_until(&mut world, |world| world.daemons.len() > 1);
+    world.daemons[1].frozen_until = Some(world.now + downtime);
+    wait(&mut world, downtime);
+    world
+}
+
+/// Returns the time until the stream has all events. The oracle checks that it has each only once.
+fn finish(world: &mut Simulator) -> Millis {
+    let start = world.now;
+    run_until(world, |world| world.traffic.stored.len() >= 100);
+    world.now - start
+}
+
+#[test]
+fn lookup_is_skipped_within_the_duplicate_window() {
+    let mut world = crash_beside_foreign_traffic(120_000, 20_000);
+    let time = finish(&mut world);
+    assert!(time < 30_000 && world.traffic.scanned == 0, "{time} ms, {:?} scanned", world.traffic.scanned);
+}
+
+#[test]
+fn lookup_is_not_skipped_after_the_duplicate_window_was_raised() {
+    let mut world = crash_beside_foreign_traffic(10_000, 20_000);
+    world.disturb(Disturbance::RaisedWindow(0));
+    finish(&mut world);
+    assert!(world.traffic.scanned >= 600, "{}", world.traffic.scanned);
+}
+
+#[test]
+fn lookup_ends_although_others_publish_faster_and_the_link_is_reset() {
+    for is_reset in [false, true] {
+        let mut world = crash_beside_foreign_traffic(30_000, 60_000);
+        if is_reset {
+            world.disturb(Disturbance::Resets(30_000));
+        }
+        let time = finish(&mut world);
+        // The outage and one window after it have 2,700 messages, which take 220 s.
+        assert!(time < 600_000 && world.traffic.scanned < 6_000, "{time} ms, {} scanned", world.traffic.scanned);
+    }
 }

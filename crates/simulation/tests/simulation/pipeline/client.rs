@@ -246,7 +246,7 @@ impl Simulator {
         let mut search = StreamSearch::new(&info.created, info.last_seq, lookups);
         search.resume(index);
         run_search(&mut search, index, self.server.stream.as_ref()?);
-        let mut results = search.into_results();
+        let mut results = search.results().to_vec();
         self.corrupt_lookup_results(lookups, &mut results);
         Some(LookupResponse { stream: STREAM.into(), stream_created: info.created, results })
     }

@@ -71,6 +71,12 @@ keys! {
     pub STANDBY_HEARTBEAT: Key<Integer> = "standby_seen_ms";
     /// The leader has taken over without the lock file.
     pub LEADER_WITHOUT_LOCK: Key<Flag> = "leader_without_lock";
+    /// The `seq` of the last quarantined event that was about to be sent. A crash counts only against that event.
+    pub(crate) SENT_ALONE: Key<Integer> = "sent_alone";
+    /// The stream's duplicate window in milliseconds, as of the current leases.
+    pub(crate) LEASE_WINDOW: Key<Integer> = "lease_window_ms";
+    /// Since when the rows of revoked leases may have been sent. Without the record, the stream is searched for them.
+    pub(crate) RECOVERED_ROWS: Key<Cache> = "recovered_rows";
     /// The end of the pause of all publishing.
     pub(crate) PAUSED_UNTIL: Key<Integer> = "paused_until_ms";
     /// The duration of that pause.
