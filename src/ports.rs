@@ -75,8 +75,8 @@ pub trait Broker: Send + Sync + 'static {
 pub trait PublishSender: Send + 'static {
     /// Queues requests in order and returns immediately.
     ///
-    /// Each request completes exactly once. It times out `ack_wait` after it was sent, or after the latest reply if it
-    /// may still be queued behind other requests. If the connection is down or is not the given `generation`, it
+    /// Each request completes exactly once. It times out `ack_wait` after it was sent, or after the latest reply or large
+    /// transfer if it may still be queued behind those. If the connection is down or is not the given `generation`, it
     /// completes immediately as `NotSent`.
     fn send(&mut self, generation: u64, requests: Vec<PublishRequest>);
 

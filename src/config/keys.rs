@@ -426,8 +426,8 @@ keys! {
             "Prefix of reply subjects. Give each node its own prefix so that other nodes cannot read or forge its \
              replies (see docs/security.md).";
         ping_interval: Duration, POSITIVE_DURATION, "\"5s\"", Reconnect,
-            "Interval between pings. The connection is closed after two unanswered pings. The NATS client's default \
-             of one minute would take minutes to detect a frozen server.";
+            "Interval between pings. The connection is closed after two unanswered pings, unless a large message is \
+             crossing the link.";
         + tls: Tls;
     }
 
@@ -463,9 +463,9 @@ keys! {
         max_bytes: u64, Size { min: 0 }, "0", Reconnect,
             "Maximum size if outboxd creates the stream, or 0 for no limit.";
         duplicate_window: Duration, POSITIVE_DURATION, "\"2m\"", Reconnect,
-            "How long the server deduplicates by message ID. It should exceed relay.lease + 2 x relay.ack_wait, so \
-             that the server deduplicates an event that is republished after a crash. Otherwise the daemon has to \
-             search the stream for the event first.";
+            "How long the server deduplicates by message ID. It should exceed relay.lease + 2 x relay.ack_wait. \
+             Before the daemon sends an event again after a crash or a lost acknowledgement, it searches the stream \
+             for the event. On a slow link, it skips a long search within the first half of this window.";
         refill: bool, Bool, "true", Reconnect,
             "Publish the retained events again if the stream has lost them, for example because it was deleted or the \
              server is new. If false, the daemon only reports the loss. A work queue or a stream with interest \
@@ -493,7 +493,7 @@ keys! {
              immediately.";
         ack_wait: Duration, POSITIVE_DURATION, "\"5s\"", Reconnect,
             "How long to wait for the next acknowledgement before the results of in-flight events count as unknown. \
-             Must be shorter than relay.lease.";
+             The upload of a large event does not count. Must be shorter than relay.lease.";
         subject: String,
             Text {
                 description: "a subject template that starts with a literal token",

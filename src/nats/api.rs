@@ -25,7 +25,7 @@ use serde_json::Value;
 
 use crate::limits;
 use crate::nats::connect::{ClientEvents, LinkMonitor, PermissionErrors};
-use crate::nats::timers::LATE_RESPONSE;
+use crate::nats::timers::LONG_ROUND_TRIP;
 pub(super) use error::{RequestError, none_if_missing};
 use outboxd_event::jetstream::error_codes::{ApiError, NO_MESSAGE_FOUND};
 use outboxd_event::jetstream::inbound::InboundMessage;
@@ -80,13 +80,22 @@ impl Api {
 
     /// Returns a client for another stream in the same domain.
     pub(super) fn for_stream(&self, name: &str) -> Self {
-        Self { stream: name.to_owned(), info: Arc::new(SharedRequest::new(LATE_RESPONSE)), ..self.clone() }
+        Self {
+            stream: name.to_owned(),
+            info: Arc::new(SharedRequest::new(self.info.shortest_round_trip())),
+            ..self.clone()
+        }
     }
 
     /// Returns a client for the same stream that uses another connection.
     pub(super) fn with_client(&self, client: Client, events: &ClientEvents) -> Self {
         let Self { prefix, domain, reads, .. } = self.clone();
         Self { prefix, domain, reads, ..Self::new(client, events, "", &self.stream) }
+    }
+
+    /// Returns whether the server is so far away that the link may be slow.
+    pub(super) fn is_far(&self) -> bool {
+        self.info.shortest_round_trip() >= LONG_ROUND_TRIP
     }
 
     /// Returns `{prefix}.{operation}.{stream}`.

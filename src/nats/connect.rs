@@ -31,7 +31,8 @@ use crate::limits;
 use crate::nats::permissions::{self, PermissionError};
 use crate::nats::timers::{CONNECT_TIMEOUT, DNS_TIMEOUT};
 use crate::platform::PrivateCopy;
-pub(super) use monitor::LinkMonitor;
+pub(super) use activity::Allowance;
+pub(super) use monitor::{INTERRUPTED_DOWNLOAD, LinkMonitor};
 pub(super) use secrets::Secrets;
 
 /// A delay that never ends.

@@ -195,8 +195,10 @@ impl Broker for JetStream {
         let (reply, response) = oneshot::channel();
         let sent = self.shared.send(SessionCommand::LookUp(requests, reply));
         let failed_reads = self.worker.lock().failed_reads.clone();
+        let connection = self.connection_state();
         let disconnected = move |_| {
-            let cause = failed_reads.cause_of_disconnect(Instant::now());
+            let outage = connection.borrow().outage().map(|outage| outage.reason);
+            let cause = failed_reads.cause_of_disconnect(Instant::now()).or(outage);
             LookupError(cause.unwrap_or_else(|| "the connection was lost".into()))
         };
         Box::pin(async move {

@@ -38,6 +38,8 @@ pub(super) const LAST_EVENTS_TIME: Duration = Duration::from_millis(10);
 
 // API requests.
 
+/// From this round trip on, a link may be slow before any transfer has shown it.
+pub(super) const LONG_ROUND_TRIP: Duration = Duration::from_millis(100);
 /// A response that takes longer is late.
 pub(super) const LATE_RESPONSE: Duration = Duration::from_secs(2);
 /// How long `STREAM.INFO` waits for a response, from the end of any large transfer.

@@ -344,9 +344,11 @@ fn lookup_on_a_slow_link_reads_few_payloads_and_is_shown_in_the_status() {
     for size in [[20_000; 200].as_slice(), &[10; 32]].concat() {
         client.publish("events.other", &[], &vec![b'x'; size]).expect("publish");
     }
+    // Within the window, the lookup would be skipped.
+    client.update_stream("EVENTS", |config| config.duplicate_window = s(1) / 10).expect("edit stream");
     let link = Link::start(site.world.nats.port(), Line::WEAK_4G).expect("start link");
     let proxy = Proxy::start(link.port());
-    proxy.on_request("CONSUMER.CREATE", Fault::HoldRequests, 1);
+    proxy.on_request(r#""opt_start_seq":7}"#, Fault::HoldRequests, 1);
     site.node.set("nats.urls", vec![proxy.url()]).set("nats.ping_interval", "10m");
     site.node.start().expect("start daemon");
     proxy.await_hold();

@@ -19,17 +19,17 @@ const MAX_GROWTH: u32 = 4;
 
 pub(super) struct SharedRequest<T> {
     progress: parking_lot::Mutex<Progress>,
-    state: Mutex<State<T>>,
+    state: Mutex<Exchange<T>>,
 }
 
-#[derive(Default)]
 struct Progress {
     /// The number of turns that have begun.
     turns: u64,
     finished_at: Option<Instant>,
+    shortest_round_trip: Duration,
 }
 
-struct State<T> {
+struct Exchange<T> {
     /// The latest result, and the number of its turn.
     latest: Option<(u64, T)>,
     round_trip: Duration,
@@ -47,15 +47,16 @@ pub(super) enum Joined<'a, T> {
 /// The right to send the request.
 pub(super) struct Turn<'a, T> {
     shared: &'a SharedRequest<T>,
-    state: MutexGuard<'a, State<T>>,
+    state: MutexGuard<'a, Exchange<T>>,
     number: u64,
 }
 
 impl<T: Clone> SharedRequest<T> {
     /// `round_trip` is the estimate until a response has arrived.
     pub(super) fn new(round_trip: Duration) -> Self {
-        let state = State { latest: None, round_trip, unanswered: 0, next_request: None };
-        Self { progress: parking_lot::Mutex::default(), state: Mutex::new(state) }
+        let state = Exchange { latest: None, round_trip, unanswered: 0, next_request: None };
+        let progress = Progress { turns: 0, finished_at: None, shortest_round_trip: round_trip };
+        Self { progress: parking_lot::Mutex::new(progress), state: Mutex::new(state) }
     }
 
     pub(super) async fn join(&self) -> Joined<'_, T> {
@@ -67,6 +68,10 @@ impl<T: Clone> SharedRequest<T> {
         let mut progress = self.progress.lock();
         progress.turns += 1;
         Joined::Turn(Turn { shared: self, state, number: progress.turns })
+    }
+
+    pub(super) fn shortest_round_trip(&self) -> Duration {
+        self.progress.lock().shortest_round_trip
     }
 
     /// Returns when a request last had a result.
@@ -90,8 +95,10 @@ impl<T> Turn<'_, T> {
     }
 
     pub(super) fn finish(mut self, result: T, round_trip: Duration, now: Instant) {
-        *self.state = State { latest: Some((self.number, result)), round_trip, unanswered: 0, next_request: None };
-        self.shared.progress.lock().finished_at = Some(now);
+        *self.state = Exchange { latest: Some((self.number, result)), round_trip, unanswered: 0, next_request: None };
+        let mut progress = self.shared.progress.lock();
+        progress.finished_at = Some(now);
+        progress.shortest_round_trip = progress.shortest_round_trip.min(round_trip);
     }
 }
 
@@ -103,25 +110,24 @@ mod tests {
 
     const ROUND_TRIP: Duration = Duration::from_millis(600);
 
-    /// Asks after `delay`, and returns when the request was sent whose response it got.
-    async fn ask(shared: &SharedRequest<Instant>, delay: Duration) -> Instant {
-        tokio::time::sleep(delay).await;
-        match shared.join().await {
-            Joined::Result(sent_at) => sent_at,
-            Joined::Turn(turn) => {
-                let sent_at = Instant::now();
-                tokio::time::sleep(ROUND_TRIP).await;
-                turn.finish(sent_at, ROUND_TRIP, Instant::now());
-                sent_at
-            }
-        }
-    }
-
     #[tokio::test(start_paused = true)]
     async fn callers_share_a_request_that_is_sent_after_they_have_asked() {
         let shared = SharedRequest::new(ROUND_TRIP);
         let start = Instant::now();
-        let asks = [0, 1, 300, 599, 700, 5_000].map(|delay| ask(&shared, Duration::from_millis(delay)));
+        // Asks after the delay, and returns when the request was sent whose response it got.
+        let ask = async |delay| {
+            tokio::time::sleep(Duration::from_millis(delay)).await;
+            match shared.join().await {
+                Joined::Result(sent_at) => sent_at,
+                Joined::Turn(turn) => {
+                    let sent_at = Instant::now();
+                    tokio::time::sleep(ROUND_TRIP).await;
+                    turn.finish(sent_at, ROUND_TRIP, Instant::now());
+                    sent_at
+                }
+            }
+        };
+        let asks = [0, 1, 300, 599, 700, 5_000].map(&ask);
         let sent = Vec::from_iter(join_all(asks).await.into_iter().map(|at| (at - start).as_millis()));
         assert_eq!(sent, [0, 600, 600, 600, 1_200, 5_000]);
     }

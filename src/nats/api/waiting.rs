@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::error::is_unavailable;
 use super::{Api, Level, MAX_LOSSES, Recovery, RequestError, recovery};
 use crate::limits;
+use crate::nats::connect::INTERRUPTED_DOWNLOAD;
 use crate::nats::timers::{LATE_RESPONSE, READ_TIMEOUT, REQUEST_CHECK_INTERVAL};
 
 /// What a request asks of the server and the link.
@@ -76,7 +77,7 @@ impl Api {
         subject: String,
         body: Bytes,
     ) -> Result<impl Stream<Item = Result<Message, RequestError>> + Send, RequestError> {
-        let lost = move |error: &dyn std::fmt::Display| RequestError::Disconnected { what, detail: error.to_string() };
+        let lost = move |error: &dyn std::fmt::Display| self.disconnected(what, error);
         let inbox = self.client.new_inbox();
         let responses = self.client.subscribe(inbox.clone()).await.map_err(|error| lost(&error))?;
         let denied = Box::pin(self.denials.watch(&subject));
@@ -121,9 +122,14 @@ impl Api {
             RequestErrorKind::TimedOut => RequestError::Timeout { what },
             RequestErrorKind::NoResponders => self.no_responders(what),
             RequestErrorKind::InvalidSubject | RequestErrorKind::MaxPayloadExceeded | RequestErrorKind::Other => {
-                RequestError::Disconnected { what, detail: error.to_string() }
+                self.disconnected(what, error)
             }
         })
+    }
+
+    fn disconnected(&self, what: &'static str, cause: impl std::fmt::Display) -> RequestError {
+        let detail = if self.link.has_incomplete_message() { INTERRUPTED_DOWNLOAD.into() } else { cause.to_string() };
+        RequestError::Disconnected { what, detail }
     }
 
     /// Completes when the connection is lost. The client keeps its pending requests in that case.
@@ -131,7 +137,7 @@ impl Api {
         while self.is_open() {
             sleep(REQUEST_CHECK_INTERVAL).await;
         }
-        RequestError::Disconnected { what, detail: "no response has arrived".into() }
+        self.disconnected(what, "no response has arrived")
     }
 
     /// Completes with the reason why the response to a request that was just sent should no longer be expected.

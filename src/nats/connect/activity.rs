@@ -3,7 +3,7 @@
 //! | transfer | evidence | lasts |
 //! |---|---|---|
 //! | download | bytes arrive and complete no message | while they do |
-//! | upload | the publisher reports it | for an allowance after the client last wrote to its socket, because buffers hide the rest |
+//! | upload | the publisher reports it | for its [`Allowance`], because buffers hide much of its progress |
 //! | behind a leaf node | none, since the leaf node forwards only whole messages | until the time that the inbox names |
 
 use std::time::Duration;
@@ -21,9 +21,19 @@ pub(super) struct Counters {
     pub(super) bytes_out: u64,
 }
 
+/// How long an upload may take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::nats) struct Allowance {
+    /// From its beginning, and from each later write to the socket.
+    pub(in crate::nats) after_write: Duration,
+    /// From its beginning, once a later write has shown that the link is slow and not dead.
+    pub(in crate::nats) total: Duration,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Upload {
-    allowance: Duration,
+    allowance: Allowance,
+    began_at: Instant,
     /// [`Counters::bytes_out`] at the last progress.
     bytes_out: u64,
     until: Instant,
@@ -57,13 +67,14 @@ impl Activity {
             && counters.bytes_out >= upload.bytes_out + PROGRESS_BYTES
         {
             upload.bytes_out = counters.bytes_out;
-            upload.until = now + upload.allowance;
+            upload.until = (now + upload.allowance.after_write).max(upload.began_at + upload.allowance.total);
         }
         self.counters = counters;
     }
 
-    pub(super) fn begin_upload(&mut self, allowance: Duration, now: Instant) {
-        self.upload = Some(Upload { allowance, bytes_out: self.counters.bytes_out, until: now + allowance });
+    pub(super) fn begin_upload(&mut self, allowance: Allowance, now: Instant) {
+        let until = now + allowance.after_write;
+        self.upload = Some(Upload { allowance, began_at: now, bytes_out: self.counters.bytes_out, until });
     }
 
     pub(super) fn end_upload(&mut self, now: Instant) {
@@ -118,16 +129,19 @@ mod tests {
     }
 
     #[test]
-    fn upload_lasts_for_its_allowance_after_the_last_write() {
+    fn upload_gets_its_total_allowance_once_it_makes_progress() {
         let start = Instant::now();
+        let at = |seconds: u32| start + seconds * SECOND;
         let written = |bytes_out| Counters { bytes_out, ..Counters::default() };
         let mut activity = Activity::default();
-        activity.begin_upload(25 * SECOND, start);
-        activity.sample(written(60_000), start + 4 * SECOND);
-        activity.sample(written(60_012), start + 20 * SECOND);
-        assert_eq!(activity.busy_until(), Some(start + 29 * SECOND), "pings are no progress");
-        assert!(activity.is_uploading(start + 28 * SECOND) && !activity.is_uploading(start + 29 * SECOND));
-        activity.end_upload(start + 21 * SECOND);
-        assert_eq!(activity.busy_until(), Some(start + 21 * SECOND));
+        activity.begin_upload(Allowance { after_write: 25 * SECOND, total: 120 * SECOND }, start);
+        activity.sample(written(12), at(10));
+        assert!(activity.is_uploading(at(24)) && !activity.is_uploading(at(25)), "pings are no progress");
+        activity.sample(written(60_000), at(12));
+        assert_eq!(activity.busy_until(), Some(at(120)));
+        activity.sample(written(900_000), at(110));
+        assert_eq!(activity.busy_until(), Some(at(135)));
+        activity.end_upload(at(115));
+        assert_eq!(activity.busy_until(), Some(at(115)));
     }
 }

@@ -13,7 +13,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::activity::{Activity, Counters};
+use super::activity::{Activity, Allowance, Counters};
+use outboxd_event::link::INITIAL_BYTES;
 
 /// A connection ends when this many pings in a row get no response.
 const MAX_UNANSWERED_PINGS: u32 = 2;
@@ -22,6 +23,10 @@ const MAX_UNANSWERED_PINGS: u32 = 2;
 const SAMPLES_PER_INTERVAL: u32 = 5;
 
 const PONG_BYTES: u64 = b"PONG\r\n".len() as u64;
+
+/// Explains a connection that has ended while [`LinkMonitor::has_incomplete_message`].
+pub(in crate::nats) const INTERRUPTED_DOWNLOAD: &str = "the download of a large message was interrupted; if that repeats on \
+    a slow link, raise write_deadline in the NATS server's configuration: see \"A remote server\" in docs/operations.md";
 
 /// A handle to the state of a connection's link. Keep one for as long as the client is used: the pings end with the last.
 #[derive(Clone)]
@@ -93,13 +98,18 @@ impl LinkMonitor {
         self.link.activity(now).busy_until().is_some_and(|busy_until| now < busy_until + time)
     }
 
-    /// Returns about how many bytes of an incomplete message have arrived.
-    pub(in crate::nats) fn incomplete_bytes(&self, now: Instant) -> u64 {
-        self.link.activity(now).incomplete_bytes()
+    /// Returns whether a message has begun to arrive, and takes a while.
+    pub(in crate::nats) fn is_receiving(&self, now: Instant) -> bool {
+        self.link.activity(now).incomplete_bytes() > 0
     }
 
-    /// Reports that a large message is being sent. It may take `allowance` after the client's last write.
-    pub(in crate::nats) fn begin_upload(&self, allowance: Duration, now: Instant) {
+    /// Returns whether much of a message has arrived, but not all of it.
+    pub(in crate::nats) fn has_incomplete_message(&self) -> bool {
+        self.link.activity(Instant::now()).incomplete_bytes() > INITIAL_BYTES as u64
+    }
+
+    /// Reports that a large message is being sent.
+    pub(in crate::nats) fn begin_upload(&self, allowance: Allowance, now: Instant) {
         self.link.activity(now).begin_upload(allowance, now);
     }
 
@@ -171,7 +181,8 @@ async fn ping_until_silent(client: &Client, link: &Link, interval: Duration) {
 /// subscription has been drained before.
 async fn ping(client: &Client, subscription: &mut Option<Subscriber>) {
     if subscription.is_none() {
-        *subscription = client.subscribe(client.new_inbox()).await.ok();
+        // Every user may subscribe to subjects of this form, since requests need them.
+        *subscription = client.subscribe(format!("{}.*", client.new_inbox())).await.ok();
     }
     if let Some(subscription) = subscription {
         // This fails only if the connection has ended.

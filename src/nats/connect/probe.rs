@@ -22,7 +22,7 @@ use outboxd_event::jetstream::protocol_limits::{ProbeResult, SizeLimit, SizeProb
 
 /// The payload size announced by a control line probe. It is large enough that the line endings and pings that follow
 /// do not complete the message.
-const SMALL_PAYLOAD: &str = "64";
+const SMALL_PAYLOAD: &str = "256";
 
 /// Runs a probe on a fresh connection, which cannot be used afterwards.
 pub(in crate::nats) async fn run(mut client: Client, mut events: ClientEvents, probe: SizeProbe) -> ProbeResult {
@@ -129,6 +129,6 @@ mod tests {
     #[test]
     fn probe_has_exactly_the_size_under_test() {
         assert_eq!(pub_arguments(SizeProbe { limit: SizeLimit::Payload, size: 65_537 }), "_ 65537");
-        assert_eq!(pub_arguments(SizeProbe { limit: SizeLimit::ControlLine, size: 10 }), "_______ 64");
+        assert_eq!(pub_arguments(SizeProbe { limit: SizeLimit::ControlLine, size: 10 }), "______ 256");
     }
 }

@@ -26,7 +26,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::limits;
 use crate::nats::api::RequestError;
-use crate::nats::connect::ClientEvents;
+use crate::nats::connect::{ClientEvents, INTERRUPTED_DOWNLOAD};
 use crate::nats::consume::ConsumeContext;
 use crate::nats::consume::batch_size::BatchSize;
 use crate::nats::consume::batches::BatchBuffer;
@@ -210,16 +210,13 @@ impl<'a> PullSession<'a> {
 
     /// Requests the consumer's state. Returns `None` if the session is asked to stop first.
     async fn consumer_info(&self) -> Option<Result<Option<ConsumerInfo>, RequestError>> {
-        self.expect_large_message();
-        self.context.stop.run_until_cancelled(self.durable.info()).await
-    }
-
-    /// Allows for a large message on its way to a leaf node, of which the client sees nothing until it is complete.
-    fn expect_large_message(&self) {
         let api = &self.durable.api;
+        // The response may be behind a large message, of which a leaf node passes on nothing until it is complete.
         let is_hidden = self.ready.is_remote && self.requests.may_deliver_large_message();
-        let until = || self.liveness.last_received + link::longest_transit(api.client.max_payload());
-        api.link.set_hidden_until(is_hidden.then(until));
+        api.link.set_hidden_until(is_hidden.then(|| Instant::now() + link::longest_transit(api.client.max_payload())));
+        let info = self.context.stop.run_until_cancelled(self.durable.info()).await;
+        api.link.set_hidden_until(None);
+        info
     }
 
     /// Reads the consumer's state. Other persistent failures than a silent server are detected as missing heartbeats.
@@ -320,7 +317,9 @@ impl<'a> PullSession<'a> {
         let metadata = reply.as_ref().and_then(|reply| deliveries::parse(reply));
         let (Some(metadata), Some(reply)) = (metadata, reply) else { return self.on_status(&message, now) };
         let silence = now - std::mem::replace(&mut self.liveness.last_delivered, now);
-        self.pulls_after_ack |= message.length > link::INITIAL_BYTES && silence > self.progress_interval();
+        if message.length > link::INITIAL_BYTES {
+            self.on_large_message(metadata.stream_seq, silence, now);
+        }
         self.paused = false;
         self.next_poll = now + CONSUMER_POLL_INTERVAL;
         self.flows();
@@ -339,6 +338,14 @@ impl<'a> PullSession<'a> {
         };
         self.batches.push(inbound, reply, now);
         Ok(())
+    }
+
+    /// Avoids downloading a large message again. `silence` is the time since the previous delivery.
+    fn on_large_message(&mut self, stream_seq: u64, silence: Duration, now: Instant) {
+        self.pulls_after_ack |= silence > self.progress_interval();
+        if self.durable.api.link.has_moved_within(LATE_RESPONSE, now) {
+            self.ready.failed_reads.record_slow_message(stream_seq, now.into_std());
+        }
     }
 
     /// Handles the server's replies to pull requests and acks.
@@ -530,14 +537,14 @@ impl<'a> PullSession<'a> {
             self.last_busy = now;
         }
         self.send_progress_acks(now).await?;
-        self.expect_large_message();
         let link = &self.durable.api.link;
         let last_received = link.free_since(self.liveness.last_received, now);
-        if link.has_moved_within(LATE_RESPONSE, now) {
+        if link.is_receiving(now) && now < last_received + PULL_SILENCE_TIMEOUT {
             self.requests.on_link_busy(now);
-        }
-        if link.incomplete_bytes(now) > 0 && now < last_received + PULL_SILENCE_TIMEOUT {
-            if !history.was_download_interrupted {
+            if history.was_download_interrupted && !self.flows {
+                // Replaces the reason of a later attempt to connect.
+                self.context.report_progress(INTERRUPTED_DOWNLOAD);
+            } else {
                 self.flows();
             }
             return Ok(());

@@ -22,7 +22,7 @@ use async_nats::{Client, Event};
 
 use crate::limits;
 use crate::nats::api::{RequestError, StreamInfo};
-use crate::nats::connect::ClientEvents;
+use crate::nats::connect::{ClientEvents, INTERRUPTED_DOWNLOAD};
 use crate::nats::consume::durable::DurableConsumer;
 use crate::nats::consume::expiry_warning::ExpiryWarning;
 use crate::nats::consume::plan::{self, ConsumerConfig, ConsumerInfo, PullLimits, Refusal, ServerAge, StartPlan};
@@ -39,9 +39,6 @@ use outboxd_inbox::rules::start::{self, StreamReads};
 use outboxd_inbox::store::replay::{Interruption, Replay};
 use outboxd_inbox::types::{Backlog, MessageMarker};
 use outboxd_store::sqlite::error::chain;
-
-const INTERRUPTED_DOWNLOAD: &str = "the connection ended in the middle of a large message; if that keeps happening on a \
-    slow link, raise write_deadline in the NATS server's configuration: see \"A remote server\" in docs/operations.md";
 
 /// State that carries over from one session to the next.
 #[derive(Debug, Default)]
@@ -88,7 +85,7 @@ pub(super) async fn run(
 ) -> SessionEnd {
     let monitor = events.link.clone();
     let mut end = prepare_and_pull(context, history, client, events).await;
-    let is_interrupted = monitor.incomplete_bytes(tokio::time::Instant::now()) > link::INITIAL_BYTES as u64;
+    let is_interrupted = monitor.has_incomplete_message();
     let was_interrupted = std::mem::replace(&mut history.was_download_interrupted, is_interrupted);
     if is_interrupted && let SessionEnd::Lost { reason } | SessionEnd::Failed { reason, .. } = &mut end {
         INTERRUPTED_DOWNLOAD.clone_into(reason);
@@ -171,6 +168,7 @@ pub(super) struct SessionStart {
     pub(super) round_trip: Duration,
     /// The stream is behind a leaf node.
     pub(super) is_remote: bool,
+    pub(super) failed_reads: FailedReads,
     /// The replay at whose cursor the session has started.
     pub(super) replay: Option<Replay>,
 }
@@ -286,6 +284,7 @@ impl SessionSetup<'_> {
         let is_remote = !stream.is_local(&self.durable.api.client.server_info());
         Ok(SessionStart {
             is_remote,
+            failed_reads: self.history.failed_reads.clone(),
             stream: self.settings.inbox.stream.as_str().into(),
             backlog: stream.backlog(),
             stream_created: stream.created.into(),

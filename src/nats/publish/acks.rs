@@ -80,6 +80,9 @@ impl PublishSession {
             }
             self.validator.stored(count, seq);
         }
+        if self.upload.is_some_and(|upload| upload.id == id) {
+            self.read_context.failed_reads.record_slow_message(seq, now.into_std());
+        }
         if self.health.on_stored(now) {
             self.reporter.confirm_recovery();
         }

@@ -29,8 +29,8 @@ use tokio_util::sync::CancellationToken;
 use crate::limits;
 use crate::nats::PublishSettings;
 use crate::nats::api::{Api, RequestError};
-use crate::nats::connect::ClientEvents;
 use crate::nats::connect::probe::{self, CurrentLimits};
+use crate::nats::connect::{ClientEvents, INTERRUPTED_DOWNLOAD};
 use crate::nats::permissions::{self, PermissionError, STREAM_CREATED};
 use crate::nats::publish::acks::UnconfirmedAck;
 use crate::nats::publish::pipeline::{Pipeline, SendProgress, Submission};
@@ -126,7 +126,7 @@ pub(super) struct PublishSession {
     was_interrupted: bool,
     /// The stream is behind a leaf node.
     is_remote: bool,
-    upload: Option<Upload>,
+    pub(super) upload: Option<Upload>,
     /// The stream's message size limit in bytes, including headers, as of the latest check.
     pub(super) max_message: usize,
     /// Maps requests that got a "no responders" status to the latest check at that time. A later check determines the
@@ -326,7 +326,8 @@ impl PublishSession {
         let link = &self.read_context.api.link;
         let Some(Upload { bytes, .. }) = upload else { return link.end_upload(now) };
         let ping_interval = self.settings.nats.ping_interval;
-        link.begin_upload(self.pipeline.uploads.allowance(bytes, ping_interval, self.is_remote, now), now);
+        let is_far = self.is_remote || self.read_context.api.is_far();
+        link.begin_upload(self.pipeline.uploads.allowance(bytes, ping_interval, is_far, now), now);
         // The response shows that the upload has ended, also if the server ignores the message.
         self.checks.request();
     }
@@ -349,6 +350,9 @@ impl PublishSession {
     }
 
     fn lost(&self) -> SessionEnd {
+        if self.read_context.api.link.has_incomplete_message() {
+            return SessionEnd::Lost { reason: INTERRUPTED_DOWNLOAD.into() };
+        }
         let reason = self.last_error.clone().unwrap_or_else(|| "the server closed the connection".into());
         SessionEnd::Lost { reason }
     }
@@ -541,7 +545,11 @@ impl PublishSession {
         let now = Instant::now();
         let domain = &self.read_context.api.domain;
         view.findings.extend(self.copy_domain.as_deref().map(|other| stream_setup::remote_copy_finding(domain, other)));
-        self.has_created_stream |= view.newly_created;
+        if view.newly_created {
+            self.has_created_stream = true;
+            // The response to the creation does not say where the stream is.
+            self.checks.request();
+        }
         let last_seq = view.capabilities.last_seq;
         self.validator.observe_stream(&view.capabilities.created, last_seq, settled, now.into_std());
         self.validator.observe_domain(view.domain.take());

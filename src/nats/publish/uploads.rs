@@ -1,12 +1,13 @@
 //! Decides how long a large message may take to reach the server, and when it is sent again. Performs no I/O.
 //!
-//! The server is silent during an upload, and socket buffers hide its last part. An upload therefore gets the time that
-//! the slowest supported link needs for it, counted from the client's last write:
+//! The server is silent during an upload, and socket buffers hide much of it. An upload therefore gets the time that the
+//! slowest supported link needs for it, if anything suggests a slow link:
 //!
-//! | case | allowance |
-//! |---|---|
-//! | normally | at most five ping intervals, so that a dead link is soon noticed |
-//! | behind a leaf node, or after an interrupted upload | all of that time, since a leaf node or a proxy can buffer the whole message |
+//! - The client is still writing to its socket after a second.
+//! - The server is far away, or the stream is behind a leaf node.
+//! - An earlier upload was interrupted.
+//!
+//! Otherwise it gets at most five ping intervals, so that a server which has failed is soon replaced.
 //!
 //! The server closes a connection whose upload outlasts its pings. After each interruption, messages of that size are
 //! therefore suspended for a while, which leaves the link to the other aggregates.
@@ -15,11 +16,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::nats::connect::Allowance;
 use crate::nats::timers::{FIRST_SUSPENSION, INTERRUPTION_MEMORY, MAX_SUSPENSION};
 use outboxd_event::backoff::doubled;
 use outboxd_event::link::longest_transit;
 
-/// The usual allowance of an upload, in ping intervals.
+/// The allowance of an upload on a link that seems fast, in ping intervals.
 const ALLOWED_PING_INTERVALS: u32 = 5;
 
 /// A large message that the server may still be receiving.
@@ -50,17 +52,11 @@ impl UploadHistory {
         self.0.as_mut()
     }
 
-    /// Returns how long an upload may take after the client's last write.
-    pub(super) fn allowance(
-        &mut self,
-        bytes: usize,
-        ping_interval: Duration,
-        is_remote: bool,
-        now: Instant,
-    ) -> Duration {
-        let may_be_buffered = is_remote || self.recent(now).is_some();
-        let transit = longest_transit(bytes);
-        if may_be_buffered { transit } else { transit.min(ping_interval.saturating_mul(ALLOWED_PING_INTERVALS)) }
+    pub(super) fn allowance(&mut self, bytes: usize, ping_interval: Duration, is_far: bool, now: Instant) -> Allowance {
+        let total = longest_transit(bytes);
+        let may_be_slow = is_far || self.recent(now).is_some();
+        let limit = if may_be_slow { total } else { ping_interval.saturating_mul(ALLOWED_PING_INTERVALS) };
+        Allowance { after_write: total.min(limit), total }
     }
 
     pub(super) fn on_interrupted(&mut self, bytes: usize, now: Instant) {
@@ -86,7 +82,7 @@ impl UploadHistory {
 /// Explains an interrupted upload, or the suspension that follows it.
 pub(super) fn describe_interruption(bytes: usize) -> String {
     format!(
-        "the upload of a large event was interrupted, so this one of {bytes} bytes waits; if that keeps happening on a \
+        "the upload of a large event was interrupted, so this one of {bytes} bytes waits; if that repeats on a \
          slow link, raise ping_interval or ping_max in the NATS server's configuration: see \"A remote server\" in \
          docs/operations.md"
     )
@@ -100,14 +96,14 @@ mod tests {
     const LARGE: usize = 960_000;
 
     #[test]
-    fn allowance_is_short_unless_the_message_may_be_buffered() {
+    fn allowance_is_short_unless_the_link_may_be_slow() {
         let now = Instant::now();
         let mut history = UploadHistory::default();
-        let mut seconds = |bytes, is_remote| history.allowance(bytes, 5 * SECOND, is_remote, now).as_secs();
+        let mut seconds = |bytes, is_far| history.allowance(bytes, 5 * SECOND, is_far, now).after_write.as_secs();
         assert_eq!([seconds(80_000, false), seconds(LARGE, false), seconds(LARGE, true)], [10, 25, 120]);
         history.on_interrupted(LARGE, now);
-        assert_eq!(history.allowance(LARGE, 5 * SECOND, false, now), 120 * SECOND);
-        assert_eq!(history.allowance(LARGE, 5 * SECOND, false, now + INTERRUPTION_MEMORY), 25 * SECOND);
+        assert_eq!(history.allowance(LARGE, 5 * SECOND, false, now).after_write, 120 * SECOND);
+        assert_eq!(history.allowance(LARGE, 5 * SECOND, false, now + INTERRUPTION_MEMORY).after_write, 25 * SECOND);
     }
 
     #[test]

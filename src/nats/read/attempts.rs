@@ -11,6 +11,9 @@ use super::{ReplicaRead, StreamReader};
 use crate::nats::api::{Level, Recovery, RequestError, recovery};
 use outboxd_event::link;
 
+/// Above this mean size, a stream's messages are large, or a few of them are very large.
+const LARGE_MEAN_SIZE: usize = 8 << 10;
+
 /// One attempt at a read. Records a failure also if the caller notices the end of the connection first, and drops it.
 struct Attempt<'a, F: Fn() -> ReadTarget> {
     reader: &'a StreamReader,
@@ -85,9 +88,8 @@ impl StreamReader {
             // A read of a single message does not get as far as a later failure.
             let reach = if page.limit == 1 { start } else { page.last };
             let failed = self.context.failed_reads.first_in(&(start..=reach), page.filter);
-            if let Some((_, Cause::Interrupted)) = failed
-                && self.read_without_payloads(page).await
-            {
+            let may_be_large = matches!(failed, Some((_, Cause::Interrupted))) || self.expects_slow_messages();
+            if may_be_large && self.read_without_payloads(page).await {
                 break;
             }
             // A read that has failed is repeated by itself, which shows whether its message is the cause.
@@ -104,15 +106,20 @@ impl StreamReader {
         Ok(())
     }
 
+    /// Returns whether a message may take long, because the server is far away and the stream has large ones.
+    fn expects_slow_messages(&self) -> bool {
+        self.context.api.is_far() && self.info.state.mean_message_size() > LARGE_MEAN_SIZE
+    }
+
     /// Makes one attempt to read at most `limit` messages up to `last`. Succeeds also if another attempt is due.
     async fn attempt_page(&self, page: &mut PageRead<'_>, last: u64, limit: usize) -> Result<(), RequestError> {
         let PageRead { next: start, filter, .. } = *page;
         let reached = AtomicU64::new(start);
         let target = || ReadTarget::Next { seq: reached.load(Ordering::Relaxed), filter: filter.into() };
         let attempt = Attempt::begin(self, target);
-        let mut largest = 0;
+        let mut largest = (0, start);
         let on_entry = &mut |entry: StreamEntry| {
-            largest = largest.max(entry.size);
+            largest = largest.max((entry.size, entry.message.stream_seq));
             reached.store(entry.message.stream_seq.saturating_add(1), Ordering::Relaxed);
             (page.on_entry)(entry);
         };
@@ -123,8 +130,12 @@ impl StreamReader {
         page.limit -= limit - part.limit;
         reached.store(page.next, Ordering::Relaxed);
         if page.next > start {
-            self.history().largest_message = largest;
+            let (size, seq) = largest;
+            self.history().largest_message = size;
             self.context.failed_reads.forget_range(&(start..=page.next - 1), filter);
+            if self.is_slow_to_read(size) {
+                self.context.failed_reads.record_slow_message(seq, Instant::now());
+            }
         }
         match attempt.end(result.as_ref().err()).await {
             Retry::Now => Ok(()),

@@ -43,7 +43,7 @@ impl ReadConnection {
     }
 }
 
-async fn dial(api: &Api, nats: &Nats) -> Option<Api> {
+pub(super) async fn dial(api: &Api, nats: &Nats) -> Option<Api> {
     let (client, events) = connect::dial(nats, "outboxd look-up").await.ok()?;
     // In another domain the same name can mean another stream.
     (client.server_info().domain == api.client.server_info().domain).then(|| api.with_client(client, &events))

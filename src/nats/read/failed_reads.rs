@@ -109,6 +109,12 @@ impl FailedReads {
         reads.push_back(FailedRead { target, cause: failure.cause, losses, at: now });
     }
 
+    /// Records a message that has taken long to cross the link, so that a check reads only its headers.
+    pub(in crate::nats) fn record_slow_message(&self, seq: u64, now: Instant) {
+        let target = ReadTarget::Next { seq, filter: ALL_SUBJECTS.into() };
+        self.record(target, Failure { cause: Cause::Interrupted, losses: 0 }, now, now);
+    }
+
     pub(super) fn forget(&self, target: &ReadTarget) {
         self.0.lock().retain(|read| read.target != *target);
     }

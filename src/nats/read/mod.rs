@@ -67,6 +67,9 @@ const CONSUMER_PAGE: usize = 4_096;
 /// The most bytes in a page.
 const MAX_PAGE_BYTES: usize = 8 << 20;
 
+/// A message is slow to read if it exceeds what the link carries in this many windows.
+const SLOW_WINDOWS: usize = 4;
+
 /// About what the protocol adds to a stored message, and what a consumer delivers of a message without its payload.
 const RESPONSE_OVERHEAD: usize = 200;
 const HEADERS_SIZE: usize = 600;
@@ -85,8 +88,10 @@ pub(super) struct ReadContext {
     lookups: Arc<LookupState>,
     recent_ids: lost_acks::RecentIds,
     pool: SharedConnection,
+    /// Held while a large message is read on a connection of its own.
+    slow_read: tokio::sync::Mutex<()>,
     history: Mutex<ReadHistory>,
-    failed_reads: FailedReads,
+    pub(super) failed_reads: FailedReads,
     info: tokio::sync::Mutex<Option<(Instant, StreamInfo)>>,
 }
 
@@ -97,8 +102,8 @@ impl ReadContext {
 
     /// Creates the context of a connection that replaces others, with their failed reads and their lookups.
     pub(super) fn succeeding(api: Api, nats: Nats, failed_reads: FailedReads, lookups: Arc<LookupState>) -> Arc<Self> {
-        let (pool, history, info) = Default::default();
-        Arc::new(Self { api, nats, lookups, recent_ids: Default::default(), pool, history, failed_reads, info })
+        let (recent_ids, pool, slow_read, history, info) = Default::default();
+        Arc::new(Self { api, nats, lookups, recent_ids, pool, slow_read, history, failed_reads, info })
     }
 }
 
@@ -289,7 +294,27 @@ impl StreamReader {
                 format!("message {seq} has {size} bytes, more than max_payload of the leaf node: raise that limit");
             return Err(RequestError::Unreadable { why });
         }
+        if self.is_slow_to_read(size) {
+            return self.read_single(ReadTarget::Message(seq), || self.attempt_on_own_connection(seq, size)).await;
+        }
         self.read_with_payload(seq, size).await
+    }
+
+    /// Returns whether a message of this size would hold up the connection, or outlast the server's `write_deadline`.
+    fn is_slow_to_read(&self, size: usize) -> bool {
+        let api = &self.context.api;
+        // A second connection would share that of the leaf node.
+        api.is_far() && !self.route.is_remote() && size > SLOW_WINDOWS * api.reads.bytes()
+    }
+
+    async fn attempt_on_own_connection(&self, seq: u64, size: usize) -> Result<Option<InboundMessage>, RequestError> {
+        let _turn = self.context.slow_read.lock().await;
+        let Some(mut api) = connection::dial(&self.context.api, &self.context.nats).await else {
+            return self.attempt_with_payload(seq, size).await;
+        };
+        // Other reads need not wait for this one.
+        api.reads = Arc::default();
+        api.get_message(json!({ "seq": seq }), size).await
     }
 
     /// Returns the last message whose subject matches `filter`. The route must not be limited.

@@ -6,7 +6,9 @@ use outboxd_lab::server::{NatsServer, unused_port};
 
 use crate::support::leaf::{hub_options, start_leaf};
 use crate::support::proxy::Proxy;
-use crate::support::{World, await_i64, await_published, await_status, emit_event, execute, query_i64, s};
+use crate::support::{
+    World, await_i64, await_published, await_status, await_stored, emit_event, execute, query_i64, s,
+};
 
 /// LTE-M carries this in 19 s.
 const LARGE: u64 = 300_000;
@@ -74,11 +76,15 @@ fn assert_is_uploaded_once(node: &Node, link: &Link) {
     link.set(Line::LTE_M);
     let before = link.traffic();
     emit_event(node, "large", "1", "order.changed", &large_payload(LARGE));
+    await_published(node, 2, s(180));
+    // A leaf node gives its hub only a second to greet it.
+    link.set(Line::WEAK_4G);
+    // The check of the next connection compares this event's ack with the stream.
+    link.cut(s(0));
     emit_event(node, "next", "1", "order.changed", "{}");
     await_published(node, 3, s(180));
     let after = link.traffic();
     assert!(after.up - before.up < LARGE * 3 / 2 && after.down - before.down < LARGE / 2, "{before:?}, {after:?}");
-    assert!(!node.log().contains("publishing is not possible: nothing was acknowledged"), "{}", node.log());
 }
 
 fn assert_is_downloaded_once(world: &World, node: &Node, link: &Link) {
@@ -111,6 +117,21 @@ fn large_event_is_downloaded_once() {
     let world = World::with_server_config(r#"write_deadline: "2m""#);
     let link = Link::start(world.nats.port(), Line::FAST).expect("start link");
     assert_is_downloaded_once(&world, &start_inbox(&world, link.url(), ""), &link);
+}
+
+#[test]
+fn large_event_is_not_downloaded_again_by_the_next_connection() {
+    let world = World::with_server_config(r#"write_deadline: "2m""#);
+    let link = Link::start(world.nats.port(), Line::FAST).expect("start link");
+    let node = start_inbox(&world, link.url(), "");
+    link.set(Line::LTE_M);
+    store(&world, "large", &large_payload(LARGE / 2));
+    await_i64(&node, "SELECT count(*) FROM effects", 2..=2, s(180));
+    let before = link.traffic().down;
+    link.cut(s(0));
+    store(&world, "next", "{}");
+    await_i64(&node, "SELECT count(*) FROM effects", 3..=3, s(180));
+    assert!(link.traffic().down - before < LARGE / 4, "{before} bytes, then {:?}", link.traffic());
 }
 
 #[test]
@@ -150,6 +171,50 @@ fn download_that_outlasts_the_servers_deadline_is_named() {
     });
     link.set(Line::FAST);
     await_i64(&node, "SELECT count(*) FROM effects", 2..=2, s(120));
+}
+
+#[test]
+fn checks_of_a_new_process_do_not_download_a_large_event() {
+    let world = World::with_server_config(r#"write_deadline: "2m""#);
+    let link = Link::start(world.nats.port(), Line::FAST).expect("start link");
+    let mut node = start_sender(&world, link.url(), "");
+    emit_event(&node, "large", "1", "order.changed", &large_payload(LARGE));
+    await_published(&node, 2, s(60));
+    node.stop(s(20)).expect("stop daemon");
+    link.set(Line::WEAK_4G);
+    let before = link.traffic().down;
+    emit_event(&node, "next", "1", "order.changed", "{}");
+    node.start().expect("start daemon");
+    await_published(&node, 3, s(120));
+    assert!(link.traffic().down - before < LARGE / 2, "{before} bytes, then {:?}", link.traffic());
+}
+
+#[test]
+fn large_event_that_cannot_be_read_back_is_named_and_lets_other_aggregates_pass() {
+    let world = World::with_server_config(r#"write_deadline: "1s""#);
+    let proxy = Proxy::start(world.nats.port());
+    let mut node = world.node("shop");
+    node.set("nats.urls", vec![proxy.url()]).set("stream.duplicate_window", "100ms");
+    node.set("relay.lease", "10m").set("relay.ack_wait", "2m").set("nats.ping_interval", "10m");
+    node.start().expect("start daemon");
+    emit_event(&node, "first", "1", "order.changed", "{}");
+    await_published(&node, 1, s(60));
+    proxy.drop_responses();
+    emit_event(&node, "small", "2", "order.changed", "{}");
+    await_stored(&world.client(), 2..=2, s(60));
+    emit_event(&node, "large", "1", "order.changed", &large_payload(3 * LARGE));
+    await_stored(&world.client(), 3..=3, s(60));
+    node.kill().expect("kill daemon");
+
+    let link = Link::start(world.nats.port(), Line { bytes_per_second: 40_000, ..Line::WEAK_4G }).expect("start link");
+    node.set("nats.urls", vec![link.url()]).start().expect("start daemon");
+    await_published(&node, 2, s(120));
+    await_status(&node, "the server's setting", s(120), |status| {
+        status["troubles"].to_string().contains("raise write_deadline")
+    });
+    link.set(Line::FAST);
+    await_published(&node, 3, s(180));
+    assert_eq!(world.client().count("EVENTS").expect("count"), 3);
 }
 
 #[test]

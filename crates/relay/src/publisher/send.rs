@@ -14,6 +14,8 @@
 //!
 //! [`BatchTuner`]: crate::publisher::batch_tuner::BatchTuner
 
+use std::collections::BTreeMap;
+
 use foldhash::HashMap;
 
 use crate::publisher::attempts::LookupTime;
@@ -28,7 +30,7 @@ use outboxd_event::jetstream::types::RequestId;
 use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_event::jetstream::types::{LookupRequest, Messages, PublishRequest, StreamCapabilities};
 use outboxd_event::text::sanitize_reason;
-use outboxd_event::{FirstAttempt, Millis, limits};
+use outboxd_event::{FirstAttempt, Millis, limits, link};
 use outboxd_store::outbox::lease::InDoubtRow;
 use outboxd_store::outbox::lease::RowUpdate;
 
@@ -63,6 +65,23 @@ struct OpenBatch {
 struct Lookups {
     groups: Vec<(RequestId, usize)>,
     lookups: Vec<LookupRequest>,
+}
+
+/// A search is skipped or fails for all of its events, so those of each kind have their own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SearchKind {
+    may_be_skipped: bool,
+    /// Reading the event back may take long, or be impossible.
+    has_large_event: bool,
+}
+
+impl SearchKind {
+    fn of(lookups: &[LookupRequest]) -> Self {
+        Self {
+            may_be_skipped: lookups.iter().all(|lookup| lookup.attempts.recent.is_some()),
+            has_large_event: lookups.iter().any(|lookup| lookup.payload.len() > link::INITIAL_BYTES),
+        }
+    }
 }
 
 /// The shared batches in flight.
@@ -202,9 +221,7 @@ impl PublisherStateMachine {
         let window = self.window();
         let mut requests = Vec::new();
         let mut aggregate_batches = 0;
-        // A search is skipped only for all of its events, so those that qualify have their own.
-        let mut recent_lookups = Lookups::default();
-        let mut other_lookups = Lookups::default();
+        let mut searches: BTreeMap<SearchKind, Lookups> = BTreeMap::new();
         let mut queued_bytes = if self.attempts.is_empty() { 0 } else { self.send_window.queued_bytes() };
         while byte_room > 0 {
             let max_in_flight = window.min(max_publishing + self.queues.looking_up());
@@ -237,8 +254,7 @@ impl PublisherStateMachine {
             let Some((request_id, in_flight)) = next else { break };
             if in_flight.kind == RequestKind::Lookup {
                 let lookups = self.build_lookups(request_id, cx);
-                let is_recent = lookups.iter().all(|lookup| lookup.attempts.recent.is_some());
-                let search = if is_recent { &mut recent_lookups } else { &mut other_lookups };
+                let search = searches.entry(SearchKind::of(&lookups)).or_default();
                 search.groups.push((request_id, lookups.len()));
                 search.lookups.extend(lookups);
                 continue;
@@ -283,10 +299,8 @@ impl PublisherStateMachine {
         if !requests.is_empty() {
             cx.push(PublisherEffect::Publish { generation: self.stream.generation(), requests });
         }
-        for Lookups { groups, lookups } in [recent_lookups, other_lookups] {
-            if !lookups.is_empty() {
-                cx.push(PublisherEffect::LookUp { groups, lookups });
-            }
+        for Lookups { groups, lookups } in searches.into_values() {
+            cx.push(PublisherEffect::LookUp { groups, lookups });
         }
         if let Some(seq) = self.queues.take_sent_alone() {
             self.results.add_sent_alone(seq);

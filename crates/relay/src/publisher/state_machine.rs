@@ -363,7 +363,7 @@ impl PublisherStateMachine {
         self.phase == Phase::Running && !self.is_paused
     }
 
-    /// Returns whether the publisher is waiting only for the broker, so that a reply is due within `ack_wait`.
+    /// Returns whether the publisher is waiting only for the broker, so that a reply or a tick is due soon.
     ///
     /// Writes have no such deadline, because another process can hold the write lock indefinitely. Nor have lookups,
     /// which can take minutes on a slow link.
@@ -545,6 +545,8 @@ impl PublisherStateMachine {
             if may_renew { self.leases.next_renewal(self.settings.lease_millis()) } else { None },
             if self.fetcher.is_idle() { self.leases.closes_at() } else { None },
             back_off,
+            // A large message can delay a result for minutes, and the caller's liveness check needs steps meanwhile.
+            (!is_up && self.queues.publishing() > 0).then_some(now + MAX_TIMER_DELAY),
             if idle { self.fetcher.lingers_until(now) } else { None },
             if has_rows_to_send { self.rate_limiter.blocked_until(now) } else { None },
         ];
