@@ -16,6 +16,7 @@ mod requests;
 mod window;
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::limits;
 use crate::nats::api::RequestError;
-use crate::nats::connect::{ClientEvents, INTERRUPTED_DOWNLOAD};
+use crate::nats::connect::ClientEvents;
 use crate::nats::consume::ConsumeContext;
 use crate::nats::consume::batch_size::BatchSize;
 use crate::nats::consume::batches::BatchBuffer;
@@ -214,9 +215,23 @@ impl<'a> PullSession<'a> {
         // The response may be behind a large message, of which a leaf node passes on nothing until it is complete.
         let is_hidden = self.ready.is_remote && self.requests.may_deliver_large_message();
         api.link.set_hidden_until(is_hidden.then(|| Instant::now() + link::longest_transit(api.client.max_payload())));
-        let info = self.context.stop.run_until_cancelled(self.durable.info()).await;
+        let mut request = pin!(self.context.stop.run_until_cancelled(self.durable.info()));
+        let info = loop {
+            match tokio::time::timeout(MAX_PULL_TICK, &mut request).await {
+                Ok(info) => break info,
+                Err(_) if api.link.is_receiving(Instant::now()) => self.report_download(),
+                Err(_) => {}
+            }
+        };
         api.link.set_hidden_until(None);
         info
+    }
+
+    /// Shows an inbox as connected while its first message arrives, unless that has failed before.
+    fn report_download(&self) {
+        if !self.flows && !self.paused && !self.ready.was_download_interrupted {
+            self.context.report_state(ConsumerState::Pulling, "");
+        }
     }
 
     /// Reads the consumer's state. Other persistent failures than a silent server are detected as missing heartbeats.
@@ -541,12 +556,7 @@ impl<'a> PullSession<'a> {
         let last_received = link.free_since(self.liveness.last_received, now);
         if link.is_receiving(now) && now < last_received + PULL_SILENCE_TIMEOUT {
             self.requests.on_link_busy(now);
-            if history.was_download_interrupted && !self.flows {
-                // Replaces the reason of a later attempt to connect.
-                self.context.report_progress(INTERRUPTED_DOWNLOAD);
-            } else {
-                self.flows();
-            }
+            self.report_download();
             return Ok(());
         }
         if self.liveness.overdue.is_lost(self.ready.deliveries.next, self.liveness.last_delivered, now) {

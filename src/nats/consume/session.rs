@@ -48,8 +48,8 @@ pub(super) struct SessionHistory {
     /// The previous session lost its connection before it had processed any of its backlog. That is the only sign of an
     /// unparsable message, which ends the client with an error or with silence.
     needs_direct_read: bool,
-    /// The previous session lost its connection in the middle of a large message.
-    pub(super) was_download_interrupted: bool,
+    /// A session lost its connection in the middle of a large message, and none has made progress since.
+    was_download_interrupted: bool,
     /// The inbox has processed messages since this flag was last reset.
     pub(super) progressed: bool,
     /// Why the stream could not be read directly. Appended to the error if the connection breaks again.
@@ -83,10 +83,15 @@ pub(super) async fn run(
     client: Client,
     events: ClientEvents,
 ) -> SessionEnd {
+    if history.was_download_interrupted {
+        // Replaces the reason of a failed attempt to connect.
+        context.report_progress(INTERRUPTED_DOWNLOAD);
+    }
     let monitor = events.link.clone();
     let mut end = prepare_and_pull(context, history, client, events).await;
     let is_interrupted = monitor.has_incomplete_message();
-    let was_interrupted = std::mem::replace(&mut history.was_download_interrupted, is_interrupted);
+    let was_interrupted = history.was_download_interrupted && !history.progressed;
+    history.was_download_interrupted = is_interrupted || was_interrupted;
     if is_interrupted && let SessionEnd::Lost { reason } | SessionEnd::Failed { reason, .. } = &mut end {
         INTERRUPTED_DOWNLOAD.clone_into(reason);
         // The link is the more likely cause, and a message that is read directly is a third larger.
@@ -169,6 +174,7 @@ pub(super) struct SessionStart {
     /// The stream is behind a leaf node.
     pub(super) is_remote: bool,
     pub(super) failed_reads: FailedReads,
+    pub(super) was_download_interrupted: bool,
     /// The replay at whose cursor the session has started.
     pub(super) replay: Option<Replay>,
 }
@@ -284,6 +290,7 @@ impl SessionSetup<'_> {
         let is_remote = !stream.is_local(&self.durable.api.client.server_info());
         Ok(SessionStart {
             is_remote,
+            was_download_interrupted: self.history.was_download_interrupted,
             failed_reads: self.history.failed_reads.clone(),
             stream: self.settings.inbox.stream.as_str().into(),
             backlog: stream.backlog(),
@@ -481,7 +488,10 @@ impl SessionSetup<'_> {
         if let Ok(result) = tokio::time::timeout(link::TARGET_DELAY, &mut read).await {
             return result;
         }
-        self.context.report_progress("the server is slow to respond to the check whether the stream has lost messages");
+        if !self.history.was_download_interrupted {
+            self.context
+                .report_progress("the server is slow to respond to the check whether the stream has lost messages");
+        }
         read.await
     }
 

@@ -30,7 +30,7 @@ use outboxd_event::jetstream::types::RequestId;
 use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_event::jetstream::types::{LookupRequest, Messages, PublishRequest, StreamCapabilities};
 use outboxd_event::text::sanitize_reason;
-use outboxd_event::{FirstAttempt, Millis, limits, link};
+use outboxd_event::{FirstAttempt, Millis, limits};
 use outboxd_store::outbox::lease::InDoubtRow;
 use outboxd_store::outbox::lease::RowUpdate;
 
@@ -71,17 +71,7 @@ struct Lookups {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SearchKind {
     may_be_skipped: bool,
-    /// Reading the event back may take long, or be impossible.
     has_large_event: bool,
-}
-
-impl SearchKind {
-    fn of(lookups: &[LookupRequest]) -> Self {
-        Self {
-            may_be_skipped: lookups.iter().all(|lookup| lookup.attempts.recent.is_some()),
-            has_large_event: lookups.iter().any(|lookup| lookup.payload.len() > link::INITIAL_BYTES),
-        }
-    }
 }
 
 /// The shared batches in flight.
@@ -253,8 +243,10 @@ impl PublisherStateMachine {
             };
             let Some((request_id, in_flight)) = next else { break };
             if in_flight.kind == RequestKind::Lookup {
+                let has_large_event = in_flight.rows.iter().any(LeasedEvent::is_large);
                 let lookups = self.build_lookups(request_id, cx);
-                let search = searches.entry(SearchKind::of(&lookups)).or_default();
+                let may_be_skipped = lookups.iter().all(|lookup| lookup.attempts.recent.is_some());
+                let search = searches.entry(SearchKind { may_be_skipped, has_large_event }).or_default();
                 search.groups.push((request_id, lookups.len()));
                 search.lookups.extend(lookups);
                 continue;

@@ -31,7 +31,7 @@ use foldhash::HashMap;
 use self::slots::Slots;
 use crate::publisher::settings::millis;
 use outboxd_event::jetstream::in_flight::InFlightMap;
-use outboxd_event::link::longest_transit;
+use outboxd_event::link::{INITIAL_BYTES, longest_transit};
 use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
 use outboxd_store::outbox::lease::LeaseToken;
 
@@ -45,6 +45,13 @@ pub struct LeasedEvent {
     pub in_doubt_since: Option<Millis>,
     /// Whether the event must be looked up in the stream before it is sent.
     pub lookup: LookupState,
+}
+
+impl LeasedEvent {
+    /// Returns whether a slow link takes long to read the event back, or cannot.
+    pub(super) fn is_large(&self) -> bool {
+        self.event.payload.len() > INITIAL_BYTES
+    }
 }
 
 /// Whether an event must be looked up because the stream may already have it.

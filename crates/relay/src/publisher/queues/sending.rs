@@ -74,6 +74,7 @@ impl AggregateQueues {
     ) -> Option<(RequestId, &InFlightRequest)> {
         let queue = self.queues.get_mut(&key)?;
         let head = queue.ready.front()?;
+        let is_head_large = head.is_large();
         let kind = if options.needs_lookup(head, now) {
             RequestKind::Lookup
         } else if head.event.crashes >= QUARANTINE_CRASHES {
@@ -108,7 +109,9 @@ impl AggregateQueues {
         while let Some(row) = queue.ready.front() {
             bytes += row.event.approx_size();
             let has_room = rows.len() < max_rows && bytes <= max_bytes;
-            let may_join = options.needs_lookup(row, now) == is_lookup && (is_lookup || queue.may_batch(row));
+            // The rows before a large one do not wait for it to be read back.
+            let fits_kind = if is_lookup { is_head_large || !row.is_large() } else { queue.may_batch(row) };
+            let may_join = options.needs_lookup(row, now) == is_lookup && fits_kind;
             let is_head = rows.is_empty();
             if !(is_head || has_room && may_join && queue.allows(row.event.seq)) {
                 break;

@@ -139,6 +139,42 @@ fn quarantined_rows_are_delayed_and_sent_alone() {
     assert!(queues.next_request(now, 100, options).is_none());
 }
 
+/// Returns queues with these rows of one aggregate, each of a size and with a state of its lookup.
+fn queues_with(rows: &[(usize, LookupState)]) -> AggregateQueues {
+    let mut queues = AggregateQueues::new(true, true);
+    for (seq, &(bytes, lookup)) in (1..).zip(rows) {
+        let event = PendingEvent { key: row(1, 0, None).key, payload: vec![0; bytes].into(), ..row(seq, 0, None) };
+        assert_eq!(queues.admit(&event, false, NOW), Admission::Lease);
+        queues.lease_granted(LeasedEvent { event: event.into(), token: 1, in_doubt_since: Some(NOW), lookup });
+    }
+    queues
+}
+
+const BATCHING: RequestOptions =
+    RequestOptions { max_messages: 9, max_bytes: 1 << 20, lookup_after: 60_000, queued_bytes: 0, generation: 1 };
+
+#[test]
+fn rows_before_a_large_one_have_their_own_lookup() {
+    for (sizes, expected) in [([10, 10, 100_000, 10], 2), ([100_000, 10, 100_000, 10], 4)] {
+        let mut queues = queues_with(&sizes.map(|bytes| (bytes, LookupState::Needed)));
+        assert_eq!(queues.next_request(NOW, 100, BATCHING).unwrap().1.rows.len(), expected);
+    }
+}
+
+#[test]
+fn row_whose_lookup_was_skipped_is_sent_singly_and_only_if_it_arrives_in_time() {
+    let request = |bytes, elapsed, options| {
+        let mut queues = queues_with(&[(bytes, LookupState::SkippedOn(1)); 2]);
+        queues.set_may_be_stored(&row(1, 0, None).key, true);
+        queues.next_request(NOW + elapsed, 100, options).unwrap().1.kind
+    };
+    assert_eq!(request(10, 50_000, BATCHING), RequestKind::Unbatched);
+    assert_eq!(request(10, 60_000, BATCHING), RequestKind::Lookup);
+    assert_eq!(request(100_000, 50_000, BATCHING), RequestKind::Lookup);
+    assert_eq!(request(10, 50_000, RequestOptions { queued_bytes: 100_000, ..BATCHING }), RequestKind::Lookup);
+    assert_eq!(request(10, 0, RequestOptions { generation: 2, ..BATCHING }), RequestKind::Lookup);
+}
+
 #[test]
 fn scheduled_overflow_keeps_the_earliest_and_rereads_the_rest() {
     let mut queues = AggregateQueues::new(true, true);
