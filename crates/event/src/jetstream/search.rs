@@ -9,8 +9,8 @@
 //! reports its progress with [`StreamSearch::advance`]. A [`SearchIndex`] lets several searches share one pass over the
 //! stream.
 //!
-//! If others publish faster than the link reads, each search up to the newest message is longer than the last. A search
-//! for messages that can no longer arrive therefore ends where the stream ended when they last could.
+//! If others publish faster than the link reads, each search up to the newest message is longer than the last. A request
+//! can therefore let the search end where the stream ended at an earlier time, such as when its message could last arrive.
 
 mod index;
 mod skip;
@@ -56,8 +56,8 @@ pub struct StreamSearch<'a> {
     last_seq: u64,
     /// On the clock of [`StreamEnd::asked_at`].
     started_at: Option<Millis>,
-    /// No requested message can have arrived after this time.
-    settled_at: Option<Millis>,
+    /// The search may end where the stream ended at this time.
+    earliest_end_at: Option<Millis>,
     /// For each request, the sequence after its lower bound.
     first_seqs: Vec<u64>,
     /// For each request, the lowest sequence that no earlier search has ruled out.
@@ -99,7 +99,7 @@ impl<'a> StreamSearch<'a> {
             created: created.to_owned(),
             last_seq,
             started_at: None,
-            settled_at: None,
+            earliest_end_at: None,
             starts: first_seqs.clone(),
             first_seqs,
             skipped,
@@ -110,13 +110,13 @@ impl<'a> StreamSearch<'a> {
         }
     }
 
-    /// Lets the search end early if its messages can no longer arrive. `now` is on the clock of [`StreamEnd::asked_at`],
+    /// Lets the search end early, as far as its requests allow. `now` is on the clock of [`StreamEnd::asked_at`],
     /// and not before the requests were made.
     #[must_use]
     pub fn started_at(self, now: Millis) -> Self {
         // `None` is the minimum.
-        let settled_for = self.requests.iter().map(|request| request.attempts.settled_for).min().flatten();
-        Self { started_at: Some(now), settled_at: settled_for.map(|time| before(now, time)), ..self }
+        let max_lag = self.requests.iter().map(|request| request.attempts.max_lag).min().flatten();
+        Self { started_at: Some(now), earliest_end_at: max_lag.map(|time| before(now, time)), ..self }
     }
 
     /// Returns the next sequence to read, or `None` if the result is complete.
@@ -182,8 +182,8 @@ impl<'a> StreamSearch<'a> {
         if !candidates.is_empty() {
             return SearchStep::Fetch(candidates);
         }
-        let settled_end = self.settled_at.and_then(|at| index.first_seq_after(at));
-        let last = settled_end.map_or(self.last_seq, |end| end.min(self.last_seq));
+        let early_end = self.earliest_end_at.and_then(|at| index.first_seq_after(at));
+        let last = early_end.map_or(self.last_seq, |end| end.min(self.last_seq));
         while let Some(gap) = self.next().and_then(|next| index.first_gap(next, last)) {
             self.advance(*gap.start());
             // The gap may start in a range that is skipped.

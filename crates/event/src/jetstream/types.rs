@@ -172,8 +172,8 @@ pub struct LookupRequest {
 /// What is known about the attempts that may have stored a message. The default is nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EarlierAttempts {
-    /// No attempt can have reached the stream in this long a time before the request.
-    pub settled_for: Option<Duration>,
+    /// The search may end where the stream ended this long before the request. All attempts were made by then.
+    pub max_lag: Option<Duration>,
     /// Set if the lookup may be [skipped](LookupResult::Skipped).
     pub recent: Option<RecentAttempt>,
     /// The first attempt after a lookup that has ruled out all earlier ones. Its lower bound applies if the stream is

@@ -5,7 +5,7 @@
 //! | the first attempt is recent | On a slow link it is skipped, because the server still deduplicates the event. |
 //! | the last attempt is older than the duplicate window | The attempt is *settled*: it can no longer arrive. The lookup ends where the stream ended then, and is not repeated. |
 //! | the row was sent again after such a lookup | It begins where the stream ended at that attempt. |
-//! | nothing | It reads up to the stream's newest message, and is repeated if its result gets old. |
+//! | the last attempt is younger | It may end where the stream ended a quarter of the window ago, so that a lookup which is interrupted keeps its end. It is repeated if its result gets old. |
 //!
 //! This is only a cache. Without it, every lookup is of the last kind for one duplicate window.
 
@@ -13,20 +13,28 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 
-use crate::publisher::settings::millis;
 use outboxd_event::jetstream::types::{EarlierAttempts, RecentAttempt};
 use outboxd_event::{FirstAttempt, Millis, PendingEvent, Seq, limits};
 
 /// How many rows are remembered.
 const CAPACITY: usize = 16 * limits::PUBLISH_WINDOW;
 
+/// What it means that a lookup has not found a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Evidence {
+    /// No attempt has stored it, and none can still arrive.
+    Settled,
+    /// The stream lacked it `lag` before the lookup began.
+    Missing { lag: Duration },
+}
+
 #[derive(Debug)]
 struct Attempts {
     first: Option<FirstAttempt>,
     /// When the last attempt was over at the latest, on the monotonic clock.
     last_at: Millis,
-    /// Whether the last attempt was settled when the latest lookup began.
-    was_settled: bool,
+    /// What the latest lookup shows if it does not find the row.
+    evidence: Evidence,
     /// When `first` was made on the monotonic clock, if a lookup had ruled out earlier attempts.
     restarted_at: Option<Millis>,
 }
@@ -57,14 +65,18 @@ impl AttemptLog {
         if self.rows.len() >= CAPACITY && !self.rows.contains_key(&seq) {
             *self = Self { rows: HashMap::default(), begins_at: Some(monotonic) };
         }
-        self.rows.entry(seq).or_insert(Attempts { first, last_at, was_settled: false, restarted_at: None })
+        self.rows.entry(seq).or_insert(Attempts {
+            first,
+            last_at,
+            evidence: Evidence::Missing { lag: Duration::ZERO },
+            restarted_at: None,
+        })
     }
 
     /// Records an attempt that may have stored the row. `first` is ignored if the row has had an earlier one.
     pub(super) fn on_attempt(&mut self, seq: Seq, first: Option<FirstAttempt>, monotonic: Millis) {
         let attempts = self.entry(seq, first, monotonic, monotonic);
         attempts.last_at = monotonic;
-        attempts.was_settled = false;
     }
 
     /// Records that the stream has another message with the row's ID, which may be older than the row's attempts.
@@ -94,27 +106,32 @@ impl AttemptLog {
     pub(super) fn begin_lookup(&mut self, event: &PendingEvent, time: LookupTime) -> EarlierAttempts {
         if event.refill.is_some() {
             // The lost messages can return at any time.
+            self.rows.remove(&event.seq);
             return EarlierAttempts::default();
         }
         // A record without a stream is not from a lease. This publisher may have published its event before a replay.
         let is_from_lease = event.in_doubt.as_ref().is_some_and(|record| !record.stream_created.is_empty());
         let last_at = self.begins_at.filter(|_| is_from_lease).unwrap_or(time.monotonic);
         let attempts = self.entry(event.seq, event.first_attempt(), last_at, time.monotonic);
-        let settled_for = elapsed(attempts.last_at.saturating_add(millis(time.duplicate_window)), time.monotonic);
-        attempts.was_settled = settled_for.is_some();
-        let Some(first) = attempts.first else { return EarlierAttempts { settled_for, ..EarlierAttempts::default() } };
+        let age = elapsed(attempts.last_at, time.monotonic).unwrap_or_default();
+        let settled_for = age.checked_sub(time.duplicate_window);
+        let lag = settled_for.unwrap_or(age.min(time.duplicate_window / 4));
+        attempts.evidence = if settled_for.is_some() { Evidence::Settled } else { Evidence::Missing { lag } };
+        let max_lag = Some(lag);
+        let Some(first) = attempts.first else { return EarlierAttempts { max_lag, ..EarlierAttempts::default() } };
         let recent_age = elapsed(first.at, time.now).filter(|age| *age < time.duplicate_window / 2);
         let restart_age = attempts.restarted_at.and_then(|at| elapsed(at, time.monotonic));
         let with_age = |age| RecentAttempt { first, age };
-        EarlierAttempts { settled_for, recent: recent_age.map(with_age), restart: restart_age.map(with_age) }
+        EarlierAttempts { max_lag, recent: recent_age.map(with_age), restart: restart_age.map(with_age) }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    pub(super) fn was_settled(&self, seq: Seq) -> bool {
-        self.rows.get(&seq).is_some_and(|attempts| attempts.was_settled)
+    /// Returns what the row's latest lookup shows. Returns `None` for a refilled or a forgotten row.
+    pub(super) fn evidence(&self, seq: Seq) -> Option<Evidence> {
+        self.rows.get(&seq).map(|attempts| attempts.evidence)
     }
 }
 

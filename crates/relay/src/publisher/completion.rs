@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use crate::publisher::attempts::Evidence;
 use crate::publisher::batch_tuner;
 use crate::publisher::broker_health::UnparkPolicy;
 use crate::publisher::next_action::{self, AttemptHistory, NextAction};
@@ -331,14 +332,18 @@ impl PublisherStateMachine {
                 }
                 LookupResult::Missing => {
                     // The earlier attempt may still be in transit. Dating the doubt from the start of the lookup causes
-                    // another lookup if this one took long. A refill is never settled, so it has only one such repeat.
-                    let is_last = row.event.refill.is_some() && row.lookup == LookupState::MissingOn(generation);
-                    row.in_doubt_since = Some(if is_last { cx.now } else { sent_at });
-                    row.lookup = if self.attempts.was_settled(row.event.seq) {
-                        LookupState::SettledOn(generation)
-                    } else {
-                        LookupState::MissingOn(generation)
+                    // another lookup if this one took long.
+                    let missing_here = LookupState::MissingOn(generation);
+                    let (lookup, since) = match self.attempts.evidence(row.event.seq) {
+                        Some(Evidence::Settled) => (LookupState::SettledOn(generation), sent_at),
+                        Some(Evidence::Missing { lag }) => (missing_here, sent_at - millis(lag)),
+                        // A refill is never settled, so it has only one such repeat.
+                        None if row.event.refill.is_some() && row.lookup == missing_here => (missing_here, cx.now),
+                        None if row.event.refill.is_some() => (missing_here, sent_at),
+                        None => (LookupState::Needed, sent_at),
                     };
+                    row.lookup = lookup;
+                    row.in_doubt_since = Some(since);
                     missing.push(row);
                 }
                 LookupResult::Skipped { age } => {

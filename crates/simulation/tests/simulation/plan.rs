@@ -233,7 +233,10 @@ impl SeedPlan {
         let link = Some(rng.pick(&Link::ALL));
         let payload_bytes = rng.pick(&[0, 300, 2_000]);
         let mut disturbances = Vec::new();
-        if rng.one_in(2) {
+        // Each new process reads everything since the stored lower bound. Beside foreign traffic, the lookups of a daemon
+        // that keeps crashing therefore grow beyond any time limit.
+        let keeps_crashing = self.faults.iter().any(|planned| planned.fault == Fault::WriteCrashEvent);
+        if rng.one_in(2) && !keeps_crashing {
             disturbances.push(Disturbance::ForeignTraffic(rng.pick(&[5, 30])));
         }
         if rng.one_in(3) {

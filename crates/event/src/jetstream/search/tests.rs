@@ -201,7 +201,7 @@ fn refill_does_not_use_an_inherited_index() {
 
 #[test]
 fn search_ends_where_the_stream_ended_when_the_last_attempt_was_settled() {
-    let settled = |seconds| EarlierAttempts { settled_for: Some(Duration::from_secs(seconds)), ..Default::default() };
+    let settled = |seconds| EarlierAttempts { max_lag: Some(Duration::from_secs(seconds)), ..Default::default() };
     let mut index = used_index();
     for (seconds, last) in [(100, 101), (99, 701), (80, 701), (79, 9_000)] {
         assert_eq!(first_step(settled(seconds), &mut index), SearchStep::Scan(61..=last));
