@@ -6,7 +6,6 @@ use std::process::Command;
 
 use outboxd_admin::maintenance::migrate::{self, MigrateOptions};
 use outboxd_admin::maintenance::uninstall;
-use outboxd_core::maintenance;
 use rusqlite::Connection;
 
 const PRODUCING: &str = include_str!("../docs/producing.md");
@@ -60,7 +59,7 @@ fn emit_example_produces_the_documented_envelope() {
 fn table_reference_lists_every_table_and_public_column() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    maintenance::init(&path, "test", true).unwrap();
+    outboxd_setup::init(&path, "test", true).unwrap();
     migrate::migrate(&path, &MigrateOptions { debezium: true, ..MigrateOptions::default() }).unwrap();
     let conn = Connection::open(&path).unwrap();
 
@@ -80,7 +79,7 @@ fn table_reference_lists_every_table_and_public_column() {
 fn debezium_view_accepts_insert_and_ignores_delete() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    maintenance::init(&path, "test", false).unwrap();
+    outboxd_setup::init(&path, "test", false).unwrap();
     migrate::migrate(&path, &MigrateOptions { debezium: true, ..MigrateOptions::default() }).unwrap();
     run_python(
         &path,
@@ -123,7 +122,7 @@ for bad in (('d', '4711', '[1]'), ('e', None), ('f', '1', 'no json'), ('g', '1',
 fn trigger_forwards_rows_of_a_custom_outbox_table() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    maintenance::init(&path, "test", false).unwrap();
+    outboxd_setup::init(&path, "test", false).unwrap();
     let example = code_block(EXISTING, "sql", "message_queue");
     run_python(
         &path,
@@ -171,7 +170,7 @@ fn alembic_hook_excludes_every_outboxd_table() {
     let hook = code_block(MIGRATIONS, "python", "include_name");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    maintenance::init(&path, "test", false).unwrap();
+    outboxd_setup::init(&path, "test", false).unwrap();
     run_python(
         &path,
         &format!(

@@ -32,21 +32,16 @@
 //! # Feature flags
 //!
 //! - `rusqlite` (default): enables `init` and `Event::enqueue`, and re-exports `rusqlite`.
-//! - `daemon`: the same as `rusqlite`.
 //!
 //! # Stability
 //!
-//! Semantic versioning covers only the items documented here. The hidden module `maintenance`, and the `outboxd-*` crates
-//! on which this one depends, may change in any release. `ARCHITECTURE.md` in the repository describes them.
+//! Semantic versioning covers only the items documented here. The `outboxd-*` crates on which this one depends
+//! may change in any release. `ARCHITECTURE.md` in the repository describes them.
 
 #![warn(missing_docs)]
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::todo, clippy::unimplemented))]
 
 mod enqueue;
-
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod maintenance;
 
 pub use enqueue::{EnqueueError, Event, Receipt, Statement, Value};
 #[cfg(feature = "rusqlite")]
@@ -68,6 +63,6 @@ pub struct InitError(String);
 /// Returns an error if the file cannot be used, or if it has tables with the same names that must be migrated first.
 #[cfg(feature = "rusqlite")]
 pub fn init(database: impl AsRef<std::path::Path>) -> Result<(), InitError> {
-    let result = maintenance::init(database.as_ref(), "", false);
+    let result = outboxd_setup::init(database.as_ref(), "", false);
     result.map(drop).map_err(|error| InitError(outboxd_store::sqlite::error::chain(&error)))
 }

@@ -10,8 +10,8 @@ use serde::Serialize;
 use crate::cli::args::AssetCommand;
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit, context};
-use outboxd_core::maintenance::direct;
 use outboxd_inbox::example::assets::{self, Asset, AssetWrite};
+use outboxd_setup::direct;
 use outboxd_store::suggest;
 
 pub(super) fn dispatch(path: &Path, command: AssetCommand) -> Result<Exit, CliError> {

@@ -6,7 +6,7 @@ use crate::cli::CliError;
 use crate::cli::context::Context;
 use crate::cli::render::{Listing, cells};
 use crate::cli::report::{Output, Report};
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::outbox::audit::{self, AuditEntry};
 
 #[derive(Serialize)]

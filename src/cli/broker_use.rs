@@ -6,8 +6,8 @@
 use std::path::Path;
 
 use crate::config::{Config, LoadedConfig};
-use outboxd_core::maintenance::direct;
 use outboxd_relay::webhook::store::is_summarizing;
+use outboxd_setup::direct;
 
 /// What the configuration says about a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -26,7 +26,7 @@ use backfill::TableSelection;
 use outboxd_capture::backfill::BackfillKind;
 use outboxd_capture::external::admin::read_only;
 use outboxd_capture::{self as capture, CaptureOptions};
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 pub(super) use report::CaptureReport;
 use report::{BackfilledCaptures, CaptureList};
 use warner::Warner;

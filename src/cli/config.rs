@@ -12,8 +12,8 @@ use crate::cli::{CliError, Exit, capture, context};
 use crate::config::{self, Apply, EffectiveValue, LoadOptions, LoadedConfig, Location, Problem};
 use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::lock;
-use outboxd_core::maintenance::direct;
 use outboxd_inbox::handlers::sql;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::separate_wal;
 
@@ -233,7 +233,7 @@ mod tests {
             let (dir, options) = file(&format!("database.path = 'app.db'\n[inbox]\nenabled = true\n{handler}"));
             let before = check(&options);
             assert!(!dir.path().join("app.db").exists());
-            outboxd_core::maintenance::init(&dir.path().join("app.db"), "test", true).unwrap();
+            outboxd_setup::init(&dir.path().join("app.db"), "test", true).unwrap();
             let counts = [before, check(&options)].map(|check| (check.errors.len(), check.warnings.len()));
             assert_eq!(counts, expected, "{sql}");
         }

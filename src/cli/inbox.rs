@@ -18,10 +18,10 @@ use crate::control::protocol::{Request, to_json};
 use crate::telemetry::humanize::count;
 pub(super) use args::InboxCommand;
 use args::{ListedState, MessageFilter, MessageId, MessageSelector, SelectedState};
-use outboxd_core::maintenance::direct::open;
 use outboxd_inbox::commands::browse::{WaitingGroups, WaitingId};
 use outboxd_inbox::store::messages::{self, MessageDetails, MessageSummary};
 use outboxd_relay::webhook::settings::matches_event_type;
+use outboxd_setup::direct::open;
 
 pub(super) fn dispatch(context: &Context, command: InboxCommand) -> Result<Exit, CliError> {
     match command {

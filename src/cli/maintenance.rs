@@ -19,7 +19,7 @@ use crate::cli::{CliError, Exit, render, status};
 use outboxd_admin::maintenance::lock::{self, DirectoryLock, ExclusiveLock};
 use outboxd_admin::maintenance::session::{Maintenance, Observer};
 use outboxd_capture::external::admin::read_only;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::connection::{ConnectionSettings, parent_dir};
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::suggest;

@@ -15,8 +15,8 @@ use crate::control::{ReadCheck, StatsReader};
 use crate::database::current_store::CurrentStore;
 use crate::ports::Clock;
 use outboxd_admin::reports::statistics::{self, DatabaseStats};
-use outboxd_core::maintenance::direct;
 use outboxd_event::Millis;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::Result;
 
 /// The maximum age of the cached count of published rows.
@@ -89,7 +89,6 @@ impl CachedCount {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::maintenance;
 
     #[tokio::test(start_paused = true)]
     async fn cached_count_is_used_until_it_expires() {
@@ -107,7 +106,7 @@ mod tests {
     fn only_a_large_outbox_uses_the_cached_count() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "plant-a", false).unwrap();
+        outboxd_setup::init(&path, "plant-a", false).unwrap();
         let conn = Connection::open(&path).unwrap();
         let insert = |version: i64| {
             let sql = "INSERT INTO outbox_events
@@ -129,7 +128,7 @@ mod tests {
         let path = dir.path().join("a.db");
         let missing = from_file(&path, 0).unwrap_err();
         assert!(missing.to_string().contains("a.db"), "{missing}");
-        maintenance::init(&path, "plant-a", false).unwrap();
+        outboxd_setup::init(&path, "plant-a", false).unwrap();
         let DatabaseStats { counts, published, sizes, .. } = from_file(&path, 0).unwrap();
         assert_eq!((counts.source.as_str(), counts.outbox.pending, published), ("plant-a", 0, 0));
         assert!(sizes.bytes > 0);

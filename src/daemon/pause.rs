@@ -91,7 +91,6 @@ mod tests {
     use crate::database::writer::{Durability, Writer, WriterActor, WriterArgs};
     use crate::ports::Clock;
     use crate::telemetry::metrics::Metrics;
-    use outboxd_core::maintenance;
     use outboxd_event::Millis;
 
     use outboxd_store::sqlite::connection::Synchronous;
@@ -109,7 +108,7 @@ mod tests {
         const PAUSED_AT: Millis = 1_800_000_000_000;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        outboxd_setup::init(&path, "test", false).unwrap();
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
         let shared_status = SharedDatabaseStatus::default();
         let writer = Writer::default();

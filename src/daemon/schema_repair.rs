@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
-use outboxd_core::maintenance::dropped_tables;
+use outboxd_setup::dropped_tables;
 use outboxd_store::schema::{self, ddl::SchemaObject, repair};
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_tenants::inspect::SettledSchema;

@@ -337,8 +337,7 @@ async fn open(
                 if !is_embedded && let Some(why) = known_outboxes::objection(config, known) {
                     return Err(fail(Exit::Config, "cannot start", &why));
                 }
-                outboxd_core::maintenance::init_external_outbox(path, &config.source, application)
-                    .map_err(store_failure)?;
+                outboxd_setup::init_external_outbox(path, &config.source, application).map_err(store_failure)?;
                 tracing::info!(database = %path.display(), "created outboxd's own database");
                 continue;
             }

@@ -379,7 +379,6 @@ mod tests {
 
     use super::*;
     use crate::database::pool::StoreOptions;
-    use outboxd_core::maintenance;
 
     const EVENT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
         event_type, schema_version, payload_json) VALUES ('e' || ?1, 'asset', 'a' || ?1, 1, 'asset.made', 1, '{}')";
@@ -387,7 +386,7 @@ mod tests {
     async fn open_store() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        outboxd_setup::init(&path, "test", false).unwrap();
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
         (dir, store)
     }

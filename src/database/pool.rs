@@ -31,7 +31,7 @@ use closing::Usage;
 use idle::CompleteFile;
 use outboxd_admin::maintenance::lock::SharedLock;
 use outboxd_admin::reports::statistics;
-use outboxd_core::maintenance::upgrade;
+use outboxd_setup::upgrade;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
@@ -690,12 +690,11 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use outboxd_core::maintenance;
 
     async fn open_store() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        outboxd_setup::init(&path, "test", false).unwrap();
         let options = StoreOptions { busy_timeout: Duration::from_millis(100), ..StoreOptions::new(path) };
         let store = Store::open(&options).await.unwrap();
         (dir, store)

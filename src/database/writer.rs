@@ -457,7 +457,6 @@ mod tests {
     use crate::daemon::SystemClock;
     use crate::database::commit_watcher::{self, CommitSource};
     use crate::database::pool::StoreOptions;
-    use outboxd_core::maintenance;
     use outboxd_store::sqlite::wal;
     use outboxd_store::sqlite::writes::contention::Contention;
     use outboxd_store::sqlite::writes::inbox_gaps::InboxLoad;
@@ -465,7 +464,7 @@ mod tests {
     async fn store() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        outboxd_setup::init(&path, "test", false).unwrap();
         (dir, Store::open(&StoreOptions::new(path)).await.unwrap())
     }
 

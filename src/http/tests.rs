@@ -27,7 +27,6 @@ use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus, SharedProcessStatus};
 use outboxd_admin::reports::statistics::DatabaseStats;
-use outboxd_core::maintenance;
 use outboxd_store::sqlite::connection::Synchronous;
 use outboxd_store::sqlite::error::StoreError;
 
@@ -73,7 +72,7 @@ async fn start_server_with(config: Http) -> TestServer {
 async fn start_server_with_timeout(config: Http, commit_timeout: Duration) -> TestServer {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    maintenance::init(&path, "test", false).unwrap();
+    outboxd_setup::init(&path, "test", false).unwrap();
     let store = Store::open(&StoreOptions::new(&path)).await.unwrap();
     let shared_status = SharedDatabaseStatus::default();
     let writer = Writer::default();

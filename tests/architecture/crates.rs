@@ -29,7 +29,7 @@ fn outbox_depends_on_nothing_that_is_built_on_top() {
 #[test]
 fn core_without_features_links_no_sqlite() {
     let core = manifest("core/Cargo.toml");
-    for name in ["outboxd-capture", "outboxd-store", "rusqlite"] {
+    for name in ["outboxd-setup", "outboxd-store", "rusqlite"] {
         assert_eq!(core["dependencies"][name].get("optional"), Some(&true.into()), "{name}");
     }
     assert!(manifest("crates/event/Cargo.toml")["dependencies"].get("rusqlite").is_none());

@@ -61,8 +61,7 @@ const ADMIN_LAYERS: Layers = &[
 #[rustfmt::skip]
 const CORE_LAYERS: Layers = &[
     ("enqueue", &[]),
-    ("maintenance", &[]),
-    ("lib", &["enqueue", "maintenance"]),
+    ("lib", &["enqueue"]),
 ];
 
 #[rustfmt::skip]

@@ -198,7 +198,7 @@ fn server_admits_only_clients_with_its_token() {
     let variables = advice.lines().next().expect("a line");
     let script = format!("{variables} exec \"$0\" run --database other.db");
     let database = project.home.join("other.db");
-    outboxd_core::maintenance::init(&database, "other", false).expect("init");
+    outboxd_setup::init(&database, "other", false).expect("init");
     let event =
         "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('a', 1, 'a.b', '{}')";
     application::open(&database).expect("opened").execute_batch(event).expect("inserted");

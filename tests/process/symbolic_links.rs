@@ -36,7 +36,7 @@ fn file(node: &Node, release: &str) -> PathBuf {
 fn prepare(node: &mut Node) {
     create_releases(node);
     for release in ["r1", "r2"] {
-        outboxd_core::maintenance::init(&file(node, release), "shop", false).expect("init");
+        outboxd_setup::init(&file(node, release), "shop", false).expect("init");
     }
     node.set("database.path", "current/app.db").set("admin.socket", "socket").set("http.listen", "127.0.0.1:0");
     node.write_config().expect("write config");

@@ -107,13 +107,12 @@ mod tests {
     use crate::application::{self, Application, EventGenerator, ExpectedEvents};
     use crate::bench::{AGGREGATES, PAYLOAD_BYTES};
     use crate::workdir::Workdir;
-    use outboxd_core::maintenance;
 
     #[test]
     fn every_row_is_leased_and_recorded_once() {
         let dir = Workdir::new("limit").expect("a temporary directory");
         let database = dir.path().join("app.db");
-        maintenance::init(&database, "plant-a", false).expect("tables");
+        outboxd_setup::init(&database, "plant-a", false).expect("tables");
         let id_log = dir.path().join("record");
         let mut application =
             Application::open(&database, &id_log, &ExpectedEvents::default()).expect("an application");

@@ -7,7 +7,7 @@ use crate::cli::control::PacedSession;
 use crate::cli::progress::Progress;
 use crate::control::protocol::Request;
 use outboxd_capture::{self as capture, CaptureOptions, CaptureResult};
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 
 /// Captures every table of the application with the same options.
 pub(super) fn run(context: &Context, options: &CaptureOptions, dry_run: bool) -> Result<CaptureReport, CliError> {

@@ -20,9 +20,9 @@ use crate::telemetry::humanize::{count, count_with};
 use outboxd_capture::backfill::{BackfillKind, BackfillProgress};
 use outboxd_capture::inline::backfill::{self, missed};
 use outboxd_capture::{self as capture, Captures};
-use outboxd_core::maintenance::direct;
 use outboxd_relay::webhook::settings::matches_event_type;
 use outboxd_relay::webhook::store;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::writes::pacer::Pacer;
 

@@ -4,7 +4,7 @@
 use crate::cli::context::{self, Context};
 use outboxd_capture::Captures;
 use outboxd_capture::external::admin::report;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::schema::emit_table;
 use outboxd_store::sqlite::error::StoreError;
 

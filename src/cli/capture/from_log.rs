@@ -19,7 +19,7 @@ use outboxd_capture::backfill::BackfillKind;
 use outboxd_capture::external::admin::report;
 use outboxd_capture::external::reader::{LogReader, Next, ReaderSettings, WriteKind};
 use outboxd_capture::external::write::job::Job;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::lock_file;
 

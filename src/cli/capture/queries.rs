@@ -2,7 +2,7 @@
 
 use crate::config::Config;
 use outboxd_capture::external::admin::query_check::{self, QueryCheck};
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::StoreError;
 
 /// Plans the queries as the daemon would. No file is opened unless a query is declared.

@@ -8,7 +8,7 @@ use super::report::warning_line;
 use crate::cli::context::Context;
 use crate::cli::{CliError, render};
 use outboxd_capture::Captures;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::suggestion::{Target, Tenants};
 
 /// Prints each warning once, however many tenants have it.

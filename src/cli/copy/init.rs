@@ -14,7 +14,7 @@ use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::count;
 use outboxd_copy::{CopyOptions, CopySetup, SetupNote, SetupResult, TableDdl, TableDifference};
-use outboxd_core::maintenance::{self, direct, upgrade};
+use outboxd_setup::{direct, upgrade};
 use outboxd_store::outbox::audit;
 use outboxd_store::sqlite::{connection, separate_wal};
 
@@ -79,14 +79,14 @@ pub(super) fn init(
     // A request that is refused must not leave a new file, new tables or another journal mode behind.
     let is_initialized = connection::wal_conversion_notice(path)?.is_none() && direct::open(path).is_ok();
     if !is_initialized {
-        maintenance::try_init(path, &context.config().source, false, |tx| {
+        outboxd_setup::try_init(path, &context.config().source, false, |tx| {
             if upgrade::outdated(tx, path)?.is_none() {
                 read(&sources, Some(tx), &options)?.setup.apply(tx, alters)?;
             }
             Ok::<_, CliError>(())
         })?;
     }
-    let initialized = maintenance::init_for_data_of(&sources.files()?, path, &context.config().source, false)?;
+    let initialized = outboxd_setup::init_for_data_of(&sources.files()?, path, &context.config().source, false)?;
     let mut notes = Vec::from_iter(initialized.all_notes().into_iter().map(SetupNote::Other));
     let SourceTables { setup, skipped, needs_backfill, has_stream_gap } =
         read(&sources, Some(&direct::open(path)?), &options)?;

@@ -14,7 +14,7 @@ use outboxd_capture as capture;
 use outboxd_capture::external::admin::report as external;
 use outboxd_capture::external::application;
 use outboxd_copy::{self as copy, CopyOptions, CopyPlan, SourceDatabase, SourceIdentity};
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::outbox::reconcile;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::connection::FileIdentity;

@@ -9,7 +9,7 @@ use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
 use outboxd_capture::inline::reconcile::inbound;
 use outboxd_copy::handler::sources::{self, SourceRows};
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::outbox::audit;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;

@@ -17,8 +17,8 @@ use crate::control::status::Status;
 use crate::daemon::restore_check;
 use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::restore::PreparedRestore;
-use outboxd_core::maintenance::backup::{self, BackupReport};
-use outboxd_core::maintenance::direct;
+use outboxd_setup::backup::{self, BackupReport};
+use outboxd_setup::direct;
 use outboxd_store::sqlite::separate_wal;
 use outboxd_store::suggest;
 

@@ -8,7 +8,6 @@ use crate::cli::args::JsonFlag;
 use crate::cli::context::Context;
 use crate::cli::report::{Output, Report};
 use crate::cli::tenants::selection;
-use outboxd_core::maintenance;
 use outboxd_store::schema::ddl;
 use outboxd_store::sqlite::separate_wal;
 use outboxd_store::suggest;
@@ -43,10 +42,10 @@ pub(super) fn init(context: &Context, example: bool, json: JsonFlag) -> Result<I
     separate_wal::ensure_absent(path)?;
     // A conversion that does not happen must not be announced.
     if wal_notice.is_some() {
-        maintenance::try_init(path, &config.source, example, |_| Ok::<_, CliError>(()))?;
+        outboxd_setup::try_init(path, &config.source, example, |_| Ok::<_, CliError>(()))?;
     }
     let wal_notice = advice::announce(context, json, wal_notice)?;
-    let done = maintenance::init_for_data_of(config.capture.database.as_slice(), path, &config.source, example)?;
+    let done = outboxd_setup::init_for_data_of(config.capture.database.as_slice(), path, &config.source, example)?;
     // No application opens the outbox of an external capture.
     let is_external = config.capture.database.is_some();
     let settings = if is_external { ApplicationAdvice::default() } else { ApplicationAdvice::read(path)? };

@@ -10,8 +10,8 @@ use crate::daemon;
 use outboxd_admin::maintenance::retention;
 use outboxd_capture::external;
 use outboxd_capture::external::admin::prune;
-use outboxd_core::maintenance::direct;
 use outboxd_event::Millis;
+use outboxd_setup::direct;
 use outboxd_store::schema::emit_table;
 
 #[derive(Default, Serialize)]

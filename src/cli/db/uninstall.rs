@@ -10,8 +10,8 @@ use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::uninstall::{self, UnappliedEvents, UninstallPlan};
 use outboxd_capture::inline::declared;
-use outboxd_core::maintenance::direct;
 use outboxd_event::text::count_with;
+use outboxd_setup::direct;
 use outboxd_store::schema::ddl;
 use outboxd_store::suggest;
 

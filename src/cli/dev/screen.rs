@@ -11,7 +11,7 @@ use crate::cli::{CliError, Exit, context, event_data, render};
 use outboxd_admin::dev::feed::{Feed, FeedItem};
 use outboxd_admin::maintenance::lock::{self, SharedLock};
 use outboxd_admin::reports::browse::{self, EventDetails, EventSummary};
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::{StoreError, chain};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -13,7 +13,7 @@ use crate::control::protocol::Request;
 use outboxd_admin::dev::{self, Additions, DevDirectory, StreamUse, Survey};
 use outboxd_capture::external::reader;
 use outboxd_capture::{CaptureOptions, external};
-use outboxd_core::maintenance::{self, direct};
+use outboxd_setup::direct;
 use outboxd_store::sqlite::guest::Locking;
 use outboxd_store::sqlite::lock_file;
 use outboxd_store::sqlite::separate_wal;
@@ -115,7 +115,7 @@ pub(super) fn prepare(context: &Context, survey: Survey) -> Result<Additions, Cl
     let wal_notice = advice::wal_notice(database)?;
     print(|out| out.lines(&wal_notice))?;
     separate_wal::ensure_absent(database)?;
-    let done = maintenance::init(database, &config.source, false)?;
+    let done = outboxd_setup::init(database, &config.source, false)?;
     let webhooks = config.webhooks.iter().map(|webhook| webhook.name.clone());
     let new = Additions {
         tables: done.created_tables,

@@ -13,8 +13,8 @@ use outboxd_capture::Captures;
 use outboxd_capture::declared::SkippedTable;
 use outboxd_capture::external::admin::report::ExternalCaptures;
 use outboxd_capture::external::emit;
-use outboxd_core::maintenance::direct;
 use outboxd_event::AggregateKey;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::suggest;
 

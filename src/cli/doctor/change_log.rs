@@ -9,7 +9,7 @@ use crate::telemetry::shared_status::CaptureLog;
 use outboxd_admin::maintenance::check::Finding;
 use outboxd_capture::Captures;
 use outboxd_capture::external::admin::report::{self, Report};
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::schema::migration_tools;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::guest::Snapshot;

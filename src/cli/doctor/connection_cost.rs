@@ -12,7 +12,7 @@ use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::check::Finding;
 use outboxd_capture::Captures;
 use outboxd_capture::connection_cost::ConnectionCost;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::schema::frameworks::{self, Framework};
 use outboxd_store::sqlite::error::StoreError;
 

@@ -17,7 +17,7 @@ use crate::telemetry::shared_status::RelayRole;
 use outboxd_admin::maintenance::check::Finding;
 use outboxd_capture::external::admin::report::ExternalCaptures;
 use outboxd_capture::external::reader;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Suggestion;
 

@@ -39,7 +39,7 @@ use crate::control::status::Status;
 use outboxd_admin::maintenance::check::{Finding, Level};
 use outboxd_admin::reports::statistics::DatabaseStats;
 use outboxd_capture::external::admin::read_only;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::guest::Locking;
 use outboxd_store::suggest;

@@ -16,9 +16,9 @@ use crate::nats::inspector::Inspector;
 use crate::nats::{Severity, stream_setup};
 use outboxd_admin::maintenance::check::Finding;
 use outboxd_admin::reports::diagnostics::{self, DatabaseDiagnostics};
-use outboxd_core::maintenance::direct;
 use outboxd_event::jetstream::subject::SubjectFields;
 use outboxd_inbox::rules::start::Recorded;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::chain;
 use outboxd_store::suggest;
 

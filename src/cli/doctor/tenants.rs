@@ -20,7 +20,7 @@ use crate::platform::{self, Credentials};
 use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::check::{Finding, Level};
 use outboxd_admin::reports::diagnostics::DatabaseDiagnostics;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::locks;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;

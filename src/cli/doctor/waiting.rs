@@ -9,9 +9,9 @@ use crate::control::status::skipped_hint;
 use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::check::Finding;
 use outboxd_admin::reports::diagnostics::DatabaseDiagnostics;
-use outboxd_core::maintenance::direct;
 use outboxd_inbox::commands::browse::{self, WaitingFilter, WaitingGroup, WaitingGroups};
 use outboxd_inbox::store::waiting::state::WaitCause;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::chain;
 use outboxd_store::suggest;
 

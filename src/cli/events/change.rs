@@ -15,9 +15,9 @@ use crate::control::operate::RowState;
 use crate::control::protocol::Request;
 use outboxd_admin::reports::browse::{self, EventFilter, EventStatus, StatusFilter};
 use outboxd_copy::resync;
-use outboxd_core::maintenance::direct;
 use outboxd_event::Seq;
 use outboxd_relay::webhook::{operations, store};
+use outboxd_setup::direct;
 use outboxd_store::suggest;
 
 /// The IDs of events in commit order.

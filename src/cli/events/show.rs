@@ -10,7 +10,7 @@ use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
 use outboxd_admin::reports::browse::{self, EventDetails, EventRef, EventStatus, WebhookDelivery};
 use outboxd_capture::external::admin::waiting::WaitingRow;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::chain;
 use outboxd_store::suggest;
 

@@ -12,9 +12,9 @@ use crate::cli::report::{Output, Report};
 use crate::control::operate::series;
 use crate::control::protocol::Request;
 use crate::telemetry::humanize::count;
-use outboxd_core::maintenance::direct;
 use outboxd_inbox::commands::browse::{self, WaitingDetails, WaitingFilter, WaitingGroups, WaitingId, WaitingRow};
 use outboxd_inbox::handlers::inboxes::Inboxes;
+use outboxd_setup::direct;
 use outboxd_store::suggest;
 
 fn open(context: &Context) -> Result<(Connection, Inboxes), CliError> {

@@ -11,7 +11,7 @@ use crate::cli::CliError;
 use crate::cli::context::{self, Context};
 use crate::cli::report::{Output, Report};
 use outboxd_admin::maintenance::lock::ExclusiveLock;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::lock_file;
 use outboxd_tenants::identity;

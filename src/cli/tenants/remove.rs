@@ -20,7 +20,7 @@ use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::lock::ExclusiveLock;
 use outboxd_admin::maintenance::session;
 use outboxd_copy::resync;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
 use outboxd_tenants::identity;

@@ -8,7 +8,7 @@ use super::{MAX_LISTED_ROWS, Mismatch, Verification, VerifyReport};
 use crate::cli::context::{self, Context};
 use crate::cli::tenants::{FileUse, TenantSet};
 use crate::cli::{CliError, Exit, report, time_arg};
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::outbox::replay;
 
 /// Exits with 3 if an event is missing, moved or different, or if some files cannot be verified.

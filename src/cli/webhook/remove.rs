@@ -9,8 +9,8 @@ use crate::config::LoadOptions;
 use crate::control::operate::{WebhookRemoved, series};
 use crate::control::protocol::Request;
 use crate::control::status::Status;
-use outboxd_core::maintenance::direct;
 use outboxd_relay::webhook::removal::{self, RemovalStep};
+use outboxd_setup::direct;
 use outboxd_store::suggest;
 
 pub(super) fn remove(load: &LoadOptions, name: &str, dry_run: bool) -> Result<WebhookRemoved, CliError> {

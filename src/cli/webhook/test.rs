@@ -20,7 +20,7 @@ use crate::control::webhook_test::{
 };
 use crate::http_client::{ClientOptions, HttpClient};
 use crate::telemetry::request_log::RequestResult;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::outbox::rows;
 use outboxd_store::suggest;
 

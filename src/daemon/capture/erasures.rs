@@ -5,7 +5,7 @@ use rusqlite::Connection;
 use crate::database::DatabaseContext;
 use outboxd_admin::erase::undone::ReturnedEvents;
 use outboxd_capture::inline::reconcile::{ReconcileError, baseline};
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// Runs before the relay starts, and so without the writer.

@@ -11,7 +11,7 @@ use outboxd_capture::DeclaredExclusions;
 use outboxd_capture::declared::Declarations;
 use outboxd_capture::exclusion::Exclusion;
 use outboxd_capture::inline::undone;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::writes::pacer::Pacer;
 

@@ -31,7 +31,7 @@ use outboxd_capture::external::admin::report;
 use outboxd_capture::external::application;
 use outboxd_capture::external::reader::{self, LogReader, Next, Original, OverdueWrite, ReaderSettings, WriteKind};
 use outboxd_capture::external::write::job::Job;
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::lock_file;
 use outboxd_store::suggest;

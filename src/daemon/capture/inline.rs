@@ -29,8 +29,8 @@ use outboxd_capture::inline::health::{self, CaptureHealth, CaptureProblem, Schem
 use outboxd_capture::inline::reconcile::requests;
 use outboxd_capture::inline::sidecar;
 use outboxd_capture::{self as capture, CaptureResult};
-use outboxd_core::maintenance::dropped_tables;
 use outboxd_event::Millis;
+use outboxd_setup::dropped_tables;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::{schema, suggest};
 use outboxd_tenants::inspect::SettledSchema;

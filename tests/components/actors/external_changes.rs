@@ -8,7 +8,6 @@ use std::time::Duration;
 use outboxd::ports::Clock;
 use outboxd::relay::RelayMsg;
 use outboxd::telemetry::shared_status::RelayRole;
-use outboxd_core::maintenance;
 use outboxd_event::jetstream::types::PublishResult;
 use outboxd_relay::leader::election::LeaderInput;
 use outboxd_relay::webhook::operations::discard_everywhere;
@@ -136,7 +135,7 @@ async fn constant_schema_changes_do_not_block_events() {
 async fn standby_replaces_a_frozen_leader_only_after_its_leases_expire() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.db");
-    maintenance::init(&path, "test", false).unwrap();
+    outboxd_setup::init(&path, "test", false).unwrap();
     let _frozen = LeaderLock::try_acquire(&path).unwrap().expect("the lock is free");
     let options = Options { lease: Duration::from_secs(1), ..Options::default() };
     let fixture = Fixture::open(&path, FakeServer::new(up(1, false)), options).await;

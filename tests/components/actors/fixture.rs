@@ -19,7 +19,6 @@ use outboxd::relay::{RelayArgs, RelayMsg};
 use outboxd::telemetry::metrics::Metrics;
 use outboxd::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_admin::maintenance::retention::RetentionClass;
-use outboxd_core::maintenance;
 use outboxd_event::Millis;
 use outboxd_event::backoff::{Backoff, Jitter};
 use outboxd_event::jetstream::subject::SubjectTemplate;
@@ -288,7 +287,7 @@ impl Fixture {
     pub(crate) async fn start(server: Arc<FakeServer>, options: Options) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        outboxd_setup::init(&path, "test", false).unwrap();
         Self { _dir: Some(dir), ..Self::open(&path, server, options).await }
     }
 

@@ -28,7 +28,6 @@ use outboxd::ports::MessageSource;
 use outboxd::telemetry::metrics::Metrics;
 use outboxd::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_copy::TableCopier;
-use outboxd_core::maintenance;
 use outboxd_inbox::handlers::Handlers;
 use outboxd_inbox::handlers::inboxes::Inbox;
 use outboxd_lab::server::NatsServer;
@@ -88,7 +87,7 @@ impl TestDatabase {
     pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("hub.db");
-        maintenance::init(&path, "hub", false).unwrap();
+        outboxd_setup::init(&path, "hub", false).unwrap();
         let conn = Connection::open(&path).unwrap();
         conn.execute_batch(
             "CREATE TABLE effects (n INTEGER PRIMARY KEY, event_id TEXT, aggregate_id TEXT, version INTEGER)",

@@ -197,6 +197,6 @@ fn full_reset_is_in_the_status_over_http_and_keeps_the_source_of_the_running_dae
     scenario.await_report("tables_dropped");
     let (code, status) = http_get_with_key(&scenario.node, "/v1/status");
     assert!(code == 200 && status.contains("tables_dropped"), "{code} {status}");
-    outboxd_core::maintenance::init(&scenario.file, "", false).expect("init");
+    outboxd_setup::init(&scenario.file, "", false).expect("init");
     assert_eq!(query_string(&scenario.file, SOURCE), source);
 }

@@ -75,7 +75,7 @@ fn refused_init_changes_nothing_and_announces_no_conversion() {
             prepare(&node.database(), journal_mode, schema);
             assert_eq!(assert_refused(&node, "db init --example", reason), "");
             assert_unchanged(node.dir(), schema, || {
-                outboxd_core::maintenance::init(&node.database(), "", true).expect_err(schema);
+                outboxd_setup::init(&node.database(), "", true).expect_err(schema);
             });
         }
     }

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 pub use directory::DevDirectory;
 use outboxd_capture::{self as capture, CaptureOptions};
-use outboxd_core::maintenance::{self, direct, upgrade};
 use outboxd_relay::webhook::store;
+use outboxd_setup::{direct, upgrade};
 use outboxd_store::outbox::private_stream;
 use outboxd_store::outbox::stream_history::published_stream;
 use outboxd_store::schema::meta::{self, Cache, Key};
@@ -60,7 +60,7 @@ pub fn survey(path: &Path, tables: &[String]) -> Result<Survey> {
         schema::require_current(&conn, path)?;
     }
     if is_empty {
-        maintenance::try_init(path, "", false, |_| Ok::<_, StoreError>(()))?;
+        outboxd_setup::try_init(path, "", false, |_| Ok::<_, StoreError>(()))?;
     }
     // Tables that need a repair or an upgrade first cannot be tried out.
     let can_try = if is_empty { !schema::was_initialized(&conn)? } else { upgrade::outdated(&conn, path)?.is_none() };

@@ -9,8 +9,8 @@ use rusqlite::Connection;
 use serde::Serialize;
 
 use outboxd_capture::{self as capture, Captures};
-use outboxd_core::maintenance::direct;
 use outboxd_event::text::count_with;
+use outboxd_setup::direct;
 use outboxd_store::outbox::replay::is_erased;
 use outboxd_store::schema::{self, SchemaLayout, ddl, dependents, migration_tools, webhooks};
 use outboxd_store::sqlite::connection::with_time_limit;

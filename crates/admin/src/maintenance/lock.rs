@@ -23,7 +23,7 @@ use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 use crate::maintenance::session;
-use outboxd_core::maintenance::upgrade;
+use outboxd_setup::upgrade;
 use outboxd_store::platform;
 use outboxd_store::sqlite::connection::{self, ConnectionSettings, sidecar};
 use outboxd_store::sqlite::error::{Result, StoreError};

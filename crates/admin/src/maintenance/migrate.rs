@@ -12,7 +12,7 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use crate::maintenance::classic::{self, ConversionPlan};
-use outboxd_core::maintenance::{dropped_tables, upgrade};
+use outboxd_setup::{dropped_tables, upgrade};
 use outboxd_store::outbox::audit;
 use outboxd_store::schema::versions;
 use outboxd_store::schema::{self, SchemaLayout, ddl, repair};

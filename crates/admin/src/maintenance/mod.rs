@@ -1,4 +1,4 @@
-//! Operations on a database as a whole. [`outboxd_core::maintenance`] has those that `init` needs.
+//! Operations on a database as a whole. [`outboxd_setup`] has those that `init` needs.
 //!
 //! | Purpose | Modules |
 //! |---|---|

@@ -30,9 +30,9 @@ use crate::erase;
 use later_events::LaterEvents;
 use outboxd_capture::external::emit;
 use outboxd_capture::inline::reconcile;
-use outboxd_core::maintenance::{backup, direct, upgrade};
 use outboxd_event::wire::validation::advance_versions_sql;
 use outboxd_event::{Millis, time};
+use outboxd_setup::{backup, direct, upgrade};
 use outboxd_store::outbox::{floors, generated_source, generation, origin, pause};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
@@ -326,7 +326,6 @@ fn copy_ownership(file: &Path, original: &std::fs::Metadata) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::maintenance;
     use outboxd_store::outbox::pause::Pause;
     use outboxd_store::sqlite::lock_file;
 
@@ -337,7 +336,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let database = dir.path().join("app.db");
         let copy = dir.path().join("copy.db");
-        maintenance::init(&database, "test", false).unwrap();
+        outboxd_setup::init(&database, "test", false).unwrap();
         backup::backup(&database, &copy).unwrap();
         let conn = connection::open(&database, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).unwrap();

@@ -38,9 +38,9 @@ use std::time::{Duration, Instant};
 use rusqlite::{CachedStatement, Connection, ErrorCode, Transaction};
 
 use self::kept_prefix::{Extension, KeptPrefix};
-use outboxd_core::maintenance::direct;
 use outboxd_event::Millis;
 use outboxd_relay::webhook::store::outcomes;
+use outboxd_setup::direct;
 use outboxd_store::outbox::audit;
 use outboxd_store::outbox::lost_locations;
 use outboxd_store::outbox::only_copies::OnlyCopies;

@@ -23,7 +23,6 @@ use outboxd_capture::inline::backfill::missed;
 use outboxd_capture::inline::reconcile::{self, ReconcileError, baseline, requests};
 use outboxd_capture::inline::sidecar;
 use outboxd_capture::{self as capture, CaptureResult, Captures, Difference};
-use outboxd_core::maintenance;
 use outboxd_store::outbox::audit;
 use outboxd_store::schema::{self, SchemaLayout};
 use outboxd_store::sqlite::connection::{self, ConnectionSettings, OpenedConnection};
@@ -192,7 +191,7 @@ impl Maintenance {
     /// Runs the reader of a read-only capture until it has left the log, unless a daemon has done that.
     fn read_rest_of_log(&self, own: &mut Connection, observer: &dyn Observer) -> Result<()> {
         let Some(settings) = ReaderSettings::stored(own, &self.database)? else { return Ok(()) };
-        let mut reader = LogReader::new(settings, maintenance::direct::open(&self.database)?);
+        let mut reader = LogReader::new(settings, outboxd_setup::direct::open(&self.database)?);
         while Cursor::read(own)?.follows_log() {
             observer.check()?;
             let mut write = |job: Job| self.change(own, |tx| job.run(tx));
@@ -233,7 +232,7 @@ impl Maintenance {
     /// of outboxd.
     fn repair_schema(&self, conn: &Connection, observer: &dyn Observer) -> Result<()> {
         if schema::inspect(conn)? != SchemaLayout::Empty || schema::was_initialized(conn)? {
-            for what in maintenance::init(&self.database, &self.source, false)?.restored.iter() {
+            for what in outboxd_setup::init(&self.database, &self.source, false)?.restored.iter() {
                 observer.warn(what);
             }
         }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use outboxd_admin::erase::{self, Aggregates, EraseStep, Inventory, PLACES, Undelivered};
 use outboxd_admin::maintenance::restore::PreparedRestore;
-use outboxd_core::maintenance::direct;
 use outboxd_event::{AggregateKey, AggregateName};
 use outboxd_inbox::example::idempotency::{self, StoredResponse};
 use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_relay::webhook::{operations as webhook_operations, store};
+use outboxd_setup::direct;
 use outboxd_store::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
 use outboxd_store::outbox::{audit, subjects};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};

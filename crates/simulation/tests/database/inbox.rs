@@ -17,7 +17,6 @@ use rusqlite::{Connection, Transaction};
 
 use outboxd_admin::reports::statistics;
 use outboxd_copy::TableCopier;
-use outboxd_core::maintenance;
 use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, limits, time};
@@ -98,7 +97,7 @@ impl Fixture {
     fn with(inbox: Inbox) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "hub", false).unwrap();
+        outboxd_setup::init(&path, "hub", false).unwrap();
         let mut conn = Connection::open(&path).unwrap();
         let tx = conn.transaction().unwrap();
         let position = InboxPosition {

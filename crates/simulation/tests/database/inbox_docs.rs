@@ -4,7 +4,6 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outboxd_core::maintenance;
 use outboxd_event::inbound::identity::{EventBody, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_inbox::handlers::sql;
@@ -46,7 +45,7 @@ fn example_messages_of_other_producers_are_identified() {
 fn example_sql_statements_work() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.db");
-    maintenance::init(&path, "hub", false).unwrap();
+    outboxd_setup::init(&path, "hub", false).unwrap();
     let conn = Connection::open(&path).unwrap();
     conn.execute_batch("CREATE TABLE order_totals (order_id TEXT PRIMARY KEY, total REAL)").unwrap();
     let statements = code_blocks("sql");
@@ -92,7 +91,7 @@ fn example_worker_reacts_within_milliseconds_and_survives_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.db");
     let program = dir.path().join("worker.py");
-    maintenance::init(&path, "hub", false).unwrap();
+    outboxd_setup::init(&path, "hub", false).unwrap();
     let conn = Connection::open(&path).unwrap();
     conn.busy_timeout(Duration::from_secs(30)).unwrap();
     let code = code_blocks("python").into_iter().find(|code| code.starts_with("# worker.py")).unwrap();

@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use outboxd_admin::maintenance::migrate::{self, MigrateOptions, MigrationReport};
 use outboxd_admin::maintenance::uninstall;
-use outboxd_core::maintenance;
-use outboxd_core::maintenance::dropped_tables;
+use outboxd_setup::dropped_tables;
 use outboxd_store::schema::{self, SchemaLayout};
 use outboxd_store::sqlite::error::StoreError;
 use proptest::prelude::*;
@@ -522,7 +521,7 @@ fn foreign_table_and_newer_schema_get_distinct_errors() {
     conn.execute_batch("DROP TABLE outbox_events").unwrap();
     assert!(matches!(migrate::migrate(&path, &MigrateOptions::default()), Err(StoreError::NoTables { .. })));
     drop(conn);
-    maintenance::init(&path, "s", false).unwrap();
+    outboxd_setup::init(&path, "s", false).unwrap();
     Connection::open(&path)
         .unwrap()
         .execute_batch("UPDATE outboxd_meta SET value = 99 WHERE key = 'schema_version'")
@@ -536,7 +535,7 @@ fn foreign_table_and_newer_schema_get_distinct_errors() {
 fn debezium_applications_write_through_the_view() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    maintenance::init(&path, "s", false).unwrap();
+    outboxd_setup::init(&path, "s", false).unwrap();
     let options = MigrateOptions { debezium: true, ..MigrateOptions::default() };
     assert_eq!(migrate::migrate(&path, &options).unwrap().changes.len(), 1);
     assert_eq!(migrate::migrate(&path, &options).unwrap().changes.len(), 0, "the migration is idempotent");
@@ -558,7 +557,7 @@ fn debezium_applications_write_through_the_view() {
     assert_eq!(rows(), ["4a3"]);
 
     let other = dir.path().join("other.db");
-    maintenance::init(&other, "s", false).unwrap();
+    outboxd_setup::init(&other, "s", false).unwrap();
     Connection::open(&other).unwrap().execute_batch("CREATE TABLE outbox (id)").unwrap();
     let error = migrate::migrate(&other, &options).unwrap_err();
     assert!(error.to_string().contains("already has a table named outbox"), "{error}");
@@ -651,7 +650,7 @@ fn outdated_definitions_are_updated_in_place_beside_an_open_connection() {
         PRAGMA writable_schema = RESET";
     const SCHEMA: &str = "SELECT rootpage || ' ' || coalesce(sql, name) FROM sqlite_master ORDER BY name";
     const META_TYPE: &str = "SELECT type FROM pragma_table_info('outboxd_meta') WHERE name = 'value'";
-    let init = |path: &Path| maintenance::init(path, "", false).unwrap().restored;
+    let init = |path: &Path| outboxd_setup::init(path, "", false).unwrap().restored;
     let migrate = |path: &Path| migrate::migrate(path, &MigrateOptions::default()).unwrap().changes;
     for update in [init, migrate] {
         let old = old("ALTER TABLE outbox_events ADD COLUMN tenant TEXT DEFAULT 'main'");
@@ -686,7 +685,7 @@ fn every_dropped_view_trigger_and_index_is_reported_and_restored() {
             schema::differences(&new.conn).unwrap()[0],
             format!("the {} {} is missing", object.kind, object.name)
         );
-        maintenance::init(&new.path, "", false).unwrap();
+        outboxd_setup::init(&new.path, "", false).unwrap();
         assert_eq!(texts(&new.conn, SCHEMA), complete, "{}", object.name);
     }
 }
@@ -718,7 +717,7 @@ fn a_connection_that_saw_a_view_without_triggers_notices_the_repair() {
     ] {
         let (new, _) = old("").migrate_with(&MigrateOptions { debezium: true, ..MigrateOptions::default() });
         new.conn.execute_batch(&format!("DROP VIEW {}; {}", view.name, view.sql)).unwrap();
-        maintenance::init(&new.path, "", false).unwrap();
+        outboxd_setup::init(&new.path, "", false).unwrap();
         new.conn.execute_batch(&format!("INSERT INTO {} {insert}", view.name)).unwrap();
         assert_eq!(number(&new.conn, &format!("SELECT count(*) FROM {}", view.name)), 1);
         new.conn
@@ -734,7 +733,7 @@ fn views_of_an_earlier_release_are_replaced() {
         PRAGMA writable_schema = RESET;
         DELETE FROM outboxd_meta WHERE key = 'debezium_view'";
     const SCHEMA: &str = "SELECT coalesce(sql, name) FROM sqlite_master ORDER BY name";
-    let init = |path: &Path| drop(maintenance::init(path, "", false).unwrap());
+    let init = |path: &Path| drop(outboxd_setup::init(path, "", false).unwrap());
     let migrate = |path: &Path| drop(migrate::migrate(path, &MigrateOptions::default()).unwrap());
     for update in [init, migrate] {
         let (new, _) = old("").migrate_with(&MigrateOptions { debezium: true, ..MigrateOptions::default() });

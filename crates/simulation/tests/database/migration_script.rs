@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use outboxd_core::maintenance::{self, upgrade};
+use outboxd_setup::upgrade;
 use outboxd_store::schema::portable::{STATEMENT_SEPARATOR, migration_script};
 use outboxd_store::schema::{self, ddl};
 use rusqlite::Connection;
@@ -30,7 +30,7 @@ impl Database {
     /// Returns a database that `db init` has set up, with an event, after `sql`.
     fn initialized(sql: &str) -> Self {
         let database = Self::with("");
-        maintenance::init(&database.path, "shop", false).unwrap();
+        outboxd_setup::init(&database.path, "shop", false).unwrap();
         database.conn.execute_batch(&format!("{EMIT}; {sql}")).unwrap();
         database
     }
@@ -66,7 +66,7 @@ fn creates_what_db_init_creates_and_can_be_repeated() {
     let before = database.contents();
     database.migrate().unwrap();
     assert_eq!(database.contents(), before);
-    assert_eq!(maintenance::init(&database.path, "", false).unwrap().restored, [""; 0]);
+    assert_eq!(outboxd_setup::init(&database.path, "", false).unwrap().restored, [""; 0]);
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use outboxd_core::maintenance;
 use outboxd_store::sqlite::error::Result;
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 use tempfile::TempDir;
@@ -16,7 +15,7 @@ pub(crate) const fn sized<T: Copy>(quick: T, full: T) -> T {
 pub(crate) fn new_outbox() -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    maintenance::init(&path, "test", false).unwrap();
+    outboxd_setup::init(&path, "test", false).unwrap();
     (dir, path)
 }
 

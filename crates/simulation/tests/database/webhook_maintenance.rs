@@ -10,12 +10,12 @@ use outboxd_admin::maintenance::restore::PreparedRestore;
 use outboxd_admin::maintenance::retention::{self, RetentionClass};
 use outboxd_admin::maintenance::uninstall;
 use outboxd_admin::reports::diagnostics;
-use outboxd_core::maintenance::{self, backup, direct, dropped_tables};
 use outboxd_event::{AggregateKey, Millis, Seq};
 use outboxd_relay::webhook::deliveries::{self, Queue};
 use outboxd_relay::webhook::removal::{self, RemovalStep};
 use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_relay::webhook::{operations as webhook_operations, store, summary};
+use outboxd_setup::{backup, direct, dropped_tables};
 use outboxd_store::outbox::reconcile::Reconciliation;
 use outboxd_store::outbox::{operations, replay};
 use outboxd_store::schema::{self, repair, webhooks};
@@ -402,7 +402,7 @@ fn dropped_tables_stop_retention_until_init_recreates_them() {
             assert!(refused.unwrap_err().to_string().contains("run `outboxd db init`"), "{dropped:?}");
         }
 
-        let restored = maintenance::init(&db.path, "", false).unwrap().restored;
+        let restored = outboxd_setup::init(&db.path, "", false).unwrap().restored;
         assert!(restored.iter().any(|line| line.contains("restart with the pending events")), "{restored:?}");
         db.register(&["billing"], false).unwrap();
         let due = db.list("SELECT seq FROM outboxd_webhook_deliveries WHERE state = 'pending' AND due_at = 0");
@@ -418,7 +418,7 @@ fn restart_keeps_the_published_events_that_a_webhook_has_not_reached() {
     db.emit("abcd");
     db.advance("billing", 2, &[1]);
     db.run("UPDATE outbox_events SET status = 'published' WHERE seq > 1; DROP TABLE outboxd_webhook_deliveries");
-    maintenance::init(&db.path, "", false).unwrap();
+    outboxd_setup::init(&db.path, "", false).unwrap();
     db.register(&["billing"], true).unwrap();
     assert_eq!(db.positions(), "billing 2");
     assert_eq!(db.list("SELECT seq FROM outboxd_webhook_deliveries"), "1");
@@ -450,7 +450,7 @@ fn webhooks_start_from_the_beginning_of_a_recreated_outbox() {
     db.emit("ab");
     db.advance("billing", 2, &[1]);
     db.run("DROP TABLE outbox_events");
-    maintenance::init(&db.path, "", false).unwrap();
+    outboxd_setup::init(&db.path, "", false).unwrap();
     assert_eq!((db.positions(), db.deliveries()), ("billing 0".into(), String::new()));
 }
 

@@ -116,7 +116,7 @@ fn application_that_has_lost_its_locks_is_read_but_not_written() {
 #[test]
 fn driver_with_a_lock_directory_is_read_but_written_only_after_a_maintenance() {
     use outboxd_capture::Captures;
-    use outboxd_core::maintenance::direct;
+    use outboxd_setup::direct;
     use outboxd_store::sqlite::guest::Locking;
 
     let mut shop = Shop::start();

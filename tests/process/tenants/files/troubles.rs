@@ -109,6 +109,6 @@ fn file_that_has_lost_all_our_tables_is_not_taken_for_a_new_one() {
     let drop_all: String = saas.open("a").query_row(DROP_ALL, [], |row| row.get(0)).expect(DROP_ALL);
     saas.execute("a", &format!("BEGIN IMMEDIATE; {drop_all}; COMMIT"));
     saas.await_problem("a", "failed", "`outboxd db init --tenant a`");
-    outboxd_core::maintenance::init(&saas.tenants.path("a"), "", false).expect("init");
+    outboxd_setup::init(&saas.tenants.path("a"), "", false).expect("init");
     saas.emit("a");
 }

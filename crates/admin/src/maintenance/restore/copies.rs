@@ -8,9 +8,9 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
-use outboxd_core::maintenance::direct;
 use outboxd_event::Seq;
 use outboxd_relay::webhook::store;
+use outboxd_setup::direct;
 use outboxd_store::outbox::generation;
 use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::{Result, Step};

@@ -10,9 +10,9 @@ use rusqlite::{Connection, Transaction};
 
 use super::later_events::unless_unusable;
 use outboxd_capture as capture;
-use outboxd_core::maintenance::direct;
 use outboxd_event::Seq;
 use outboxd_event::text::count;
+use outboxd_setup::direct;
 use outboxd_store::outbox::floors::{self, EventVersion};
 use outboxd_store::outbox::rollback::LostTail;
 use outboxd_store::outbox::{reconcile, rows, version_base, versions};

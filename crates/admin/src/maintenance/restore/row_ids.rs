@@ -11,8 +11,8 @@ use rusqlite::{Connection, Transaction};
 
 use super::later_events::unless_unusable;
 use outboxd_capture as capture;
-use outboxd_core::maintenance::direct;
 use outboxd_event::Seq;
+use outboxd_setup::direct;
 use outboxd_store::outbox::generation;
 use outboxd_store::schema::{self, dependents, meta};
 use outboxd_store::sqlite::error::{Result, Step};

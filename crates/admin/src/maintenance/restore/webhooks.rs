@@ -12,12 +12,12 @@ use rusqlite::{Connection, Transaction};
 
 use outboxd_capture as capture;
 use outboxd_capture::external::restore::restored::{self, Restored};
-use outboxd_core::maintenance::direct;
 use outboxd_event::text::{count, count_with};
 use outboxd_event::{Millis, limits};
 use outboxd_relay::webhook::removal::{self, UnfinishedCounts};
 use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_relay::webhook::store::{self, StoredWebhook, renames};
+use outboxd_setup::direct;
 use outboxd_store::outbox::{generation, reconcile, versions};
 use outboxd_store::sqlite::error::{Result, Step, chain};
 use outboxd_store::sqlite::statements::CachedStatements;

@@ -3,7 +3,6 @@ use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 use outboxd_capture::{CaptureOptions, Image};
-use outboxd_core::maintenance;
 use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Keeps the messages, and runs a hook at each check.
@@ -47,7 +46,7 @@ impl Shop {
     fn with(options: CaptureOptions) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let database = dir.path().join("shop.db");
-        maintenance::init(&database, "shop", false).unwrap();
+        outboxd_setup::init(&database, "shop", false).unwrap();
         let maintenance = Maintenance {
             database,
             settings: ConnectionSettings::default(),
@@ -352,7 +351,7 @@ fn a_database_that_was_reset_is_not_initialized() {
     std::fs::write(&shop.maintenance.database, "").unwrap();
     let error = shop.maintenance.finish(&Recorder::new(&|| Ok(()))).unwrap_err();
     assert!(matches!(error, StoreError::NoTables { .. }), "{error:?}");
-    maintenance::init(&shop.maintenance.database, "shop", false).unwrap();
+    outboxd_setup::init(&shop.maintenance.database, "shop", false).unwrap();
     assert!(shop.finish().contains("orders cannot be compared"));
 }
 

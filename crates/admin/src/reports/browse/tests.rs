@@ -1,7 +1,6 @@
 //! Tests the dashboard's queries against a database file.
 
 use super::*;
-use outboxd_core::maintenance;
 use outboxd_relay::webhook::operations::discard_everywhere;
 use outboxd_store::outbox::operations;
 
@@ -12,7 +11,7 @@ const LONG_LIMIT: Duration = Duration::from_secs(10);
 fn outbox() -> (tempfile::TempDir, Connection) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.db");
-    maintenance::init(&path, "test", false).unwrap();
+    outboxd_setup::init(&path, "test", false).unwrap();
     let conn = Connection::open(&path).unwrap();
     for (id, aggregate, version) in [("a1", "a", 1), ("a2", "a", 2), ("a3", "a", 3), ("b1", "b", 1)] {
         conn.execute(

@@ -129,14 +129,13 @@ pub(super) fn add_errors(conn: &Connection, lines: &mut [EventSummary]) -> Resul
 mod tests {
     use super::*;
     use crate::reports::browse::summary::COLUMNS;
-    use outboxd_core::maintenance;
     use outboxd_store::schema::webhooks;
 
     #[test]
     fn pages_are_read_without_sorting_or_a_full_scan() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        outboxd_setup::init(&path, "test", false).unwrap();
         let mut conn = Connection::open(&path).unwrap();
         let tx = conn.transaction().unwrap();
         webhooks::create(&tx).unwrap();

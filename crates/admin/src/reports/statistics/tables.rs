@@ -59,13 +59,12 @@ impl CaptureCoverage {
 mod tests {
     use super::*;
     use outboxd_capture as capture;
-    use outboxd_core::maintenance;
 
     #[test]
     fn table_whose_capture_was_removed_is_in_neither_list() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("app.db");
-        maintenance::init(&path, "test", false).unwrap();
+        outboxd_setup::init(&path, "test", false).unwrap();
         let mut conn = Connection::open(path).unwrap();
         let tx = conn.transaction().unwrap();
         for table in ["Orders", "notes", "drafts"] {

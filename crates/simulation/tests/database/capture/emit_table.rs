@@ -7,8 +7,8 @@ use outboxd_admin::reports::{diagnostics, statistics};
 use outboxd_capture::external::Notice;
 use outboxd_capture::external::admin::prune;
 use outboxd_capture::external::emit::report::{EmitBacklog, EmitTableStatus};
-use outboxd_core::maintenance::{self, backup};
 use outboxd_core::{EnqueueError, Event};
+use outboxd_setup::backup;
 use outboxd_store::schema::emit_table;
 use serde_json::{Value, json};
 
@@ -323,7 +323,7 @@ fn command_prunes_beside_the_reader() {
 #[test]
 fn init_refuses_the_file_and_leaves_it_as_it_is() {
     let file = external_file("delete", &format!("{} {}", emit_table::script(), emit("a/1", "one")));
-    let error = maintenance::init(&file.path, "", false).unwrap_err().to_string();
+    let error = outboxd_setup::init(&file.path, "", false).unwrap_err().to_string();
     assert!(error.contains("--capture-from instead of --database"), "{error}");
     assert_eq!(texts(&file.conn, "PRAGMA journal_mode"), ["delete"]);
     assert_eq!((file.number(ROWS), file.number("SELECT count(*) FROM sqlite_master WHERE type = 'table'")), (1, 1));
@@ -332,7 +332,7 @@ fn init_refuses_the_file_and_leaves_it_as_it_is() {
 #[test]
 fn repair_of_an_outbox_drops_no_table_with_events() {
     let file = file(&format!("DROP VIEW outboxd_emit; DROP TABLE outboxd_audit; {MODEL}; {}", emit("a/1", "one")));
-    let error = maintenance::init(&file.path, "", false).unwrap_err().to_string();
+    let error = outboxd_setup::init(&file.path, "", false).unwrap_err().to_string();
     assert!(error.contains("outboxd_emit is a table with rows"), "{error}");
     assert_eq!(file.number(ROWS), 1);
 }

@@ -9,7 +9,7 @@ use outboxd_capture::external::Notice;
 use outboxd_capture::external::admin::prune;
 use outboxd_capture::external::reader::FileUse;
 use outboxd_capture::{CaptureOptions, Image};
-use outboxd_core::maintenance::direct;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::connection::sidecar;
 use serde_json::json;
 

@@ -11,9 +11,9 @@ use outboxd_capture::external::admin::report;
 use outboxd_capture::external::reader::{FileUse, LogReader, Next, ReaderSettings};
 use outboxd_capture::external::write::job::Job;
 use outboxd_capture::{CaptureOptions, Captures, DriftState};
-use outboxd_core::maintenance::{self, direct};
 use outboxd_event::Millis;
 use outboxd_relay::webhook::{self, settings::WebhookSettings};
+use outboxd_setup::direct;
 use outboxd_store::sqlite::connection::sidecar;
 use outboxd_store::sqlite::error::Result;
 use proptest::prelude::*;
@@ -64,7 +64,7 @@ pub(crate) struct Daemon {
 impl Daemon {
     /// Creates outboxd's file if it is missing.
     pub(super) fn start(settings: ReaderSettings) -> Self {
-        maintenance::init(&settings.outbox, "test", false).unwrap();
+        outboxd_setup::init(&settings.outbox, "test", false).unwrap();
         Self {
             conn: connect(&settings.outbox),
             reader: RefCell::new(LogReader::new(settings.clone(), direct::open(&settings.outbox).unwrap())),

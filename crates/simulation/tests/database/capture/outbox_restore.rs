@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use outboxd_admin::maintenance::restore::PreparedRestore;
 use outboxd_admin::reports::statistics::CaptureStats;
-use outboxd_core::maintenance::backup;
 use outboxd_relay::webhook::store;
+use outboxd_setup::backup;
 use outboxd_store::schema::emit_table;
 use serde_json::Value;
 

@@ -6,7 +6,7 @@ use outboxd_capture::inline::health::{self, CaptureFault};
 use outboxd_capture::inline::reconcile::requests;
 use outboxd_capture::inline::{backfill, declared, sidecar};
 use outboxd_capture::{self as capture, CaptureOptions, CaptureState, DriftState};
-use outboxd_core::maintenance::{self, InitReport};
+use outboxd_setup::InitReport;
 use outboxd_store::schema::portable::migration_script;
 use rusqlite::Connection;
 use serde_json::json;
@@ -43,7 +43,7 @@ impl TestDb {
     }
 
     fn init(&self) -> InitReport {
-        maintenance::init(&self.path, "", false).unwrap()
+        outboxd_setup::init(&self.path, "", false).unwrap()
     }
 
     fn faults(&self) -> Vec<CaptureFault> {
@@ -217,7 +217,7 @@ fn database_that_db_init_creates_inherits_no_captures() {
     let TestDb { _dir, path, conn, .. } = captured_users();
     drop(conn);
     std::fs::remove_file(&path).unwrap();
-    let report = maintenance::init(&path, "", false).unwrap();
+    let report = outboxd_setup::init(&path, "", false).unwrap();
     assert!(report.notes[0].contains("`outboxd capture add users --type user --exclude pin`"), "{report:?}");
     let conn = Connection::open(&path).unwrap();
     conn.execute_batch(USERS).unwrap();

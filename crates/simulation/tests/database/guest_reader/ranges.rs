@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use outboxd_capture::declared::Declarations;
 use outboxd_capture::external::reader::{LogReader, Next, ReaderSettings};
 use outboxd_capture::external::write::job::Job;
-use outboxd_core::maintenance::{self, direct};
+use outboxd_setup::direct;
 use rusqlite::Connection;
 
 use super::{Bank, connect};
@@ -33,7 +33,7 @@ struct Capture {
 impl Capture {
     fn start(bank: &Bank) -> Self {
         let outbox = bank.dir.path().join("outboxd.db");
-        maintenance::init(&outbox, "test", false).unwrap();
+        outboxd_setup::init(&outbox, "test", false).unwrap();
         let declarations = Declarations { tables: vec!["accounts".into()], backfill: true, ..Declarations::default() };
         let mut settings = ReaderSettings::new(bank.path.clone(), outbox.clone(), declarations);
         settings.read_only = true;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use outboxd_admin::maintenance::restore::PreparedRestore;
-use outboxd_core::maintenance::{self, direct};
+use outboxd_setup::direct;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use outboxd_store::sqlite::error::StoreError;
@@ -179,7 +179,7 @@ fn init_keeps_the_wal_of_a_moved_file() {
     let moved = TenantFile::missing();
     drop(claim_with_event(&file));
     std::fs::rename(&file.path, &moved.path).unwrap();
-    let report = maintenance::init(&file.path, "", false).unwrap();
+    let report = outboxd_setup::init(&file.path, "", false).unwrap();
     assert!(report.notes.iter().any(|note| note.contains("set aside")), "{report:?}");
     std::fs::rename(only_orphaned_wal(&file.path), sidecar(&moved.path, "-wal")).unwrap();
     assert_eq!([count_events(&file.path), count_events(&moved.path)], [0, 1]);
@@ -191,7 +191,7 @@ fn empty_file_with_a_wal_is_not_opened() {
     drop(claim_with_event(&file));
     std::fs::write(&file.path, "").unwrap();
     direct::open(&file.path).unwrap_err();
-    maintenance::init(&file.path, "", false).unwrap_err();
+    outboxd_setup::init(&file.path, "", false).unwrap_err();
     assert!(wal_bytes(&file.path) > Some(0));
 }
 

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use outboxd_admin::maintenance::retention::RetentionClass;
-use outboxd_core::maintenance;
 use outboxd_event::Millis;
 use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
@@ -58,7 +57,7 @@ impl TenantFile {
 
     fn new() -> Self {
         let file = Self::missing();
-        maintenance::init(&file.path, "template", false).unwrap();
+        outboxd_setup::init(&file.path, "template", false).unwrap();
         file
     }
 

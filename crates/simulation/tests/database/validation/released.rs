@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use outboxd_admin::maintenance::migrate::{self, MigrateOptions};
-use outboxd_core::maintenance::{self, dropped_tables};
+use outboxd_setup::dropped_tables;
 use outboxd_store::schema::{self, ddl};
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -197,7 +197,7 @@ for sql in statements:
 #[test]
 fn released_triggers_are_valid_until_db_init_replaces_them() {
     let (dir, conn) = new_database();
-    let init = || maintenance::init(&dir.path().join("app.db"), "", false).unwrap().restored;
+    let init = || outboxd_setup::init(&dir.path().join("app.db"), "", false).unwrap().restored;
     let current = query(&conn, SCHEMA);
     conn.execute_batch(RELEASED).unwrap();
     assert_eq!(schema::differences(&conn).unwrap(), [""; 0]);
@@ -213,7 +213,7 @@ fn released_triggers_are_valid_until_db_init_replaces_them() {
 #[test]
 fn no_repair_leaves_a_mix_of_released_and_current_triggers() {
     let repairs: [fn(&Path); 3] = [
-        |path| drop(maintenance::init(path, "", false).unwrap()),
+        |path| drop(outboxd_setup::init(path, "", false).unwrap()),
         |path| drop(migrate::migrate(path, &MigrateOptions::default()).unwrap()),
         |path| {
             let conn = Connection::open(path).unwrap();

@@ -11,8 +11,8 @@ use outboxd_capture::declared::Declarations;
 use outboxd_capture::external::Notice;
 use outboxd_capture::external::reader::{LogReader, Next, ReaderSettings};
 use outboxd_capture::external::write::job::Job;
-use outboxd_core::maintenance::{self, direct};
 use outboxd_event::Millis;
+use outboxd_setup::direct;
 use outboxd_store::sqlite::error::{Result, StoreError};
 use rusqlite::Connection;
 
@@ -53,7 +53,7 @@ const MAX_SPINS: usize = 2_000;
 static EMPTY_OUTBOX: LazyLock<FileCopy> = LazyLock::new(|| {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("outboxd.db");
-    maintenance::init(&path, database::SOURCE, false).unwrap();
+    outboxd_setup::init(&path, database::SOURCE, false).unwrap();
     FileCopy::read(&path)
 });
 

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::*;
 use crate::reports::statistics;
-use outboxd_core::maintenance;
 use outboxd_event::{AggregateKey, time};
 use outboxd_relay::webhook::deliveries::{self, Queue};
 use outboxd_relay::webhook::settings::WebhookSettings;
@@ -21,7 +20,7 @@ impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("app.db");
-        maintenance::init(&path, "test", false).unwrap();
+        outboxd_setup::init(&path, "test", false).unwrap();
         let mut conn = Connection::open(path).unwrap();
         let tx = conn.transaction().unwrap();
         let settings = WebhookSettings { event_types: vec!["order.*".into()], ..WebhookSettings::new("crm") };

@@ -6,6 +6,8 @@
 //! | Upgrading them, after a backup | [`upgrade`], [`backup`] |
 //! | Opening a database without a daemon, and upgrading it if necessary | [`direct`] |
 
+#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::todo, clippy::unimplemented))]
+
 pub mod backup;
 pub mod direct;
 pub mod dropped_tables;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::maintenance::upgrade;
+use crate::upgrade;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, OpenedConnection};
 use outboxd_store::sqlite::error::{Result, Step};
 

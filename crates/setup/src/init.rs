@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, Transaction};
 
-use crate::maintenance::{dropped_tables, upgrade};
+use crate::{dropped_tables, upgrade};
 use outboxd_capture::inline::sidecar;
 use outboxd_capture::{self as capture, CaptureFault};
 use outboxd_store::schema::meta;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, Transaction};
 
-use crate::maintenance::{backup, dropped_tables};
+use crate::{backup, dropped_tables};
 use outboxd_capture as capture;
 use outboxd_event::time;
 use outboxd_store::outbox::audit;

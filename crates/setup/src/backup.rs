@@ -202,7 +202,6 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::maintenance;
 
     #[test]
     fn new_databases_and_backups_inherit_permissions() {
@@ -214,7 +213,7 @@ mod tests {
             std::fs::create_dir(&parent).unwrap();
             set(&parent, dir_mode);
             let path = parent.join("a.db");
-            maintenance::init(&path, "test", false).unwrap();
+            crate::init(&path, "test", false).unwrap();
             assert_eq!(mode(&path), expected, "directory mode {dir_mode:o}");
             for file_mode in [0o600, 0o640, 0o664] {
                 set(&path, file_mode);

@@ -143,7 +143,6 @@ pub fn restore_objects(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::maintenance;
     use outboxd_capture::CaptureOptions;
     use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
     use outboxd_store::sqlite::lock_file::LeaderLock;
@@ -153,7 +152,7 @@ mod tests {
     /// Creates a database with a captured `orders` table.
     fn shop(dir: &tempfile::TempDir) -> (std::path::PathBuf, Connection) {
         let path = dir.path().join("shop.db");
-        maintenance::init(&path, "", false).unwrap();
+        crate::init(&path, "", false).unwrap();
         let mut conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         conn.execute_batch("CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT, secret TEXT)").unwrap();
         let tx = conn.transaction().unwrap();
@@ -190,12 +189,12 @@ mod tests {
             conn.execute_batch(&format!("DROP TABLE {}", object.name)).unwrap();
         }
         assert!(conn.execute_batch(ORDER).is_err(), "writes to the captured table fail");
-        let report = maintenance::init(&path, "", false).unwrap();
+        let report = crate::init(&path, "", false).unwrap();
         assert_eq!((report.created_tables, &report.source), (false, &source));
         assert!(report.restored.iter().any(|what| what == "orders is captured as before"), "{report:?}");
         assert_healthy(&conn);
         assert!(reconcile::Reconciliation::begin(&conn, None).unwrap().is_needed(), "versions restarted at 1");
-        assert_eq!(maintenance::init(&path, "", false).unwrap().restored, [""; 0]);
+        assert_eq!(crate::init(&path, "", false).unwrap().restored, [""; 0]);
     }
 
     #[test]
@@ -213,15 +212,15 @@ mod tests {
         };
         let (path, copied) = copy("test.db", &dump);
         assert!(matches!(schema::require_current(&copied, &path), Err(StoreError::NoTables { .. })));
-        let report = maintenance::init(&path, "", false).unwrap();
+        let report = crate::init(&path, "", false).unwrap();
         assert!(report.restored.iter().any(|what| what.contains("after a schema-only dump")), "{report:?}");
         assert!(!report.restored.iter().any(|what| what.contains("are lost")), "{report:?}");
         assert_ne!(report.source, schema::meta::SOURCE.get(&conn).unwrap().unwrap(), "two databases, two sources");
         assert_healthy(&copied);
-        assert_eq!(maintenance::init(&path, "", false).unwrap().restored, [""; 0]);
+        assert_eq!(crate::init(&path, "", false).unwrap().restored, [""; 0]);
 
         let (path, _) = copy("older.db", &dump.replace("    failing_since     INTEGER,\n", ""));
-        assert!(maintenance::init(&path, "", false).unwrap_err().to_string().contains("lacks failing_since"));
+        assert!(crate::init(&path, "", false).unwrap_err().to_string().contains("lacks failing_since"));
     }
 
     #[test]
@@ -231,7 +230,7 @@ mod tests {
             let (path, conn) = shop(&dir);
             conn.execute_batch(&format!("DROP TABLE {}", object.name)).unwrap();
             assert_eq!(missing_tables(&conn).unwrap(), [object.name]);
-            let report = maintenance::init(&path, "", false).unwrap();
+            let report = crate::init(&path, "", false).unwrap();
             assert!(!report.restored.is_empty(), "{}", object.name);
             assert_healthy(&conn);
         }
