@@ -89,7 +89,7 @@ fn disturb(world: &mut World, node: &mut Node, round: usize) {
     world.nats.kill().expect("kill server");
     world.nats.restart().expect("restart server");
     node.set("relay.batch", 100 + round as i64).write_config().expect("write config");
-    run(node, "reload --wait");
+    run(node, "reload");
     let epoch = query_i64(node, EPOCH);
     execute(node, &format!("CREATE TABLE migration_{round} (id)"));
     emit_event(node, &format!("event-{round}"), "7", "order.changed", "{}");

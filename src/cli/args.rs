@@ -81,9 +81,6 @@ pub(super) enum Command {
     Resume(crate::cli::pause::ResumeArgs),
     /// Reload the daemon's configuration, like SIGHUP, and print the result
     Reload {
-        /// Has no effect, because reload always waits for the result
-        #[arg(long)]
-        wait: bool,
         #[command(flatten)]
         json: JsonFlag,
     },

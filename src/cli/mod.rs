@@ -155,7 +155,7 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
         Command::Asset(command) => asset::dispatch(loaded()?.database(), command),
         Command::Pause(args) => pause::pause(&scope()?, &args),
         Command::Resume(args) => pause::resume(&scope()?, &args),
-        Command::Reload { wait: _, json } => json.print(&reload::reload(find())?),
+        Command::Reload { json } => json.print(&reload::reload(find())?),
         Command::Dashboard { json } => json.print(&access::dashboard(&find()?)?),
         Command::Token { name, role, json } => json.print(&access::token(&find()?.valid()?, name, role)?),
         Command::Audit { limit, json } => json.print(&audit::list(&available()?, limit)?),

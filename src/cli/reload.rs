@@ -17,7 +17,7 @@ use outboxd_store::suggest;
 /// How long the command may wait for a first pass if systemd runs it. systemd fails a reload after 90 s.
 const SERVICE_TIME_LIMIT: Duration = Duration::from_secs(60);
 
-/// Runs `reload`. The daemon replies once the reload has finished, so `--wait` has no effect.
+/// Runs `reload`. The daemon replies once the reload has finished.
 pub(super) fn reload(context: Result<Context, CliError>) -> Result<ReloadResult, CliError> {
     let context = context.inspect_err(|_| signal_main_process())?;
     let deadline = main_pid().map(|_| Instant::now() + SERVICE_TIME_LIMIT);

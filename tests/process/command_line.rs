@@ -279,7 +279,7 @@ fn invalid_configuration_allows_status_but_no_changes() {
 #[test]
 fn reload_without_a_daemon_exits_with_69() {
     let fixture = Fixture::new(true);
-    let (code, _, err) = fixture.run(&["reload", "--wait"]);
+    let (code, _, err) = fixture.run(&["reload"]);
     assert_eq!(code, Some(69));
     assert!(err.contains("no daemon is running"), "{err}");
 }

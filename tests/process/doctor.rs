@@ -340,7 +340,7 @@ fn paused_misconfigured_or_unresponsive_daemon_is_reported() {
     node.set("relay.batch", 100).write_config().expect("write config");
     DoctorReport::run(&node).assert_finding("running configuration", "warn", "has changed since", "outboxd reload");
     node.set("source", "another").write_config().expect("write config");
-    assert_eq!(node.cli(&["reload", "--wait"]).expect("run command").code, Some(78));
+    assert_eq!(node.cli(&["reload"]).expect("run command").code, Some(78));
     DoctorReport::run(&node).assert_finding("running configuration", "warn", "was rejected", "outboxd config check");
 
     node.signal(Signal::STOP).expect("send signal");

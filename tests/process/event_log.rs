@@ -36,7 +36,7 @@ fn trace_follows_an_event_without_its_content() {
     assert!(!node.log().contains("evt-1"), "{}", node.log());
 
     node.set("log.level", "trace").write_config().expect("write config");
-    run(&node, "reload --wait");
+    run(&node, "reload");
     execute(&node, "DROP TABLE paid");
     emit(&node, "evt-2", "order.paid");
     await_line(&node, &["evt-2", "order.paid", " seq=2", "stream_seq=2", "result=\"stored\""]);

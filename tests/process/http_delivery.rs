@@ -269,7 +269,7 @@ fn endless_sql_handler_and_its_retry_affect_no_other_event() {
     let world = World::new();
     let (mut node, app) = node_and_app(&world);
     node.set("inbox.on_failed", "skip").write_config().expect("config.toml");
-    run(&node, "reload --wait");
+    run(&node, "reload");
     publish_as("order.endless", &world, "endless", 1..=1, "{}");
     let mut last_version = 0;
     eventually("a dead letter", s(60), || {
@@ -297,7 +297,7 @@ fn reload_and_shutdown_wait_for_a_delivery_in_flight() {
     publish(&world, "slow", 1..=1, r#"{"takes":2}"#);
     app.await_version("slow", 1);
     node.set("inbox.batch", 99).write_config().expect("config.toml");
-    run(&node, "reload --wait");
+    run(&node, "reload");
     assert!(node.stop(s(20)).expect("stopped").success());
     node.start().expect("daemon starts");
     publish(&world, "slow", 2..=2, "{}");

@@ -85,7 +85,7 @@ fn inboxes_deduplicate_separately_and_retries_use_current_handlers() {
     let ids: Vec<String> = (1..=6).map(|id| id.to_string()).collect();
     let retry: Vec<&str> = ["inbox", "retry"].into_iter().chain(ids.iter().map(String::as_str)).collect();
     assert_eq!(node.cli(&retry).expect("run command").code, Some(1), "the old handler still fails");
-    run(&node, "reload --wait");
+    run(&node, "reload");
     let retried = node.cli(&retry).expect("run command");
     assert_eq!(retried.code, Some(3), "five succeed and the sixth does not exist: {retried:?}");
     await_effects(&node, "orders", 5);

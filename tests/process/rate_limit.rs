@@ -31,7 +31,7 @@ fn rate_limit_is_enforced_and_reported_until_a_reload_removes_it() {
 
     let unlimited = node.config_text().replace("events = 20", "events = 0");
     node.write_config_text(&unlimited).expect("written");
-    run(&node, "reload --wait");
+    run(&node, "reload");
     await_relay_path("runs");
     // With the limit, these would take longer than the timeout.
     application.commit(&EventGenerator::new("unlimited", 100).take(1_500)).expect("committed");

@@ -50,7 +50,7 @@ fn invalid_file_is_rejected_and_the_old_config_stays_active() {
         assert_eq!(generation(&node), 1, "{what}");
         let subject = publish_and_get_subject(&world, &node, &format!("broken{n}"), n);
         assert_eq!(subject, format!("events.asset.broken{n}-00000.created"), "{what}");
-        let rejected = node.cli(&["reload", "--wait"]).expect("command runs");
+        let rejected = node.cli(&["reload"]).expect("command runs");
         assert_eq!(rejected.code, Some(78), "{what}: {rejected:?}");
     }
     std::fs::remove_file(node.config()).expect("removed");
@@ -97,13 +97,13 @@ fn accepted_reload_takes_effect_without_a_restart() {
     assert_eq!(publish_and_get_subject(&world, &node, "a", 1), "events.asset.a-00000.created");
     node.set("relay.subject", NEW_SUBJECT);
     node.write_config().expect("written");
-    let accepted = node.cli(&["reload", "--wait"]).expect("command runs");
+    let accepted = node.cli(&["reload"]).expect("command runs");
     assert_eq!(accepted.code, Some(0), "{accepted:?}");
     assert!(accepted.stdout.contains("relay.subject"), "the changed key is listed: {accepted:?}");
     assert_eq!(generation(&node), 2);
     assert_eq!(publish_and_get_subject(&world, &node, "b", 2), "events.v2.b-00000.created");
     // Reloading the same content does not create a new generation.
-    let same = node.cli(&["reload", "--wait"]).expect("command runs");
+    let same = node.cli(&["reload"]).expect("command runs");
     assert_eq!((same.code, generation(&node)), (Some(0), 2), "{same:?}");
 }
 
@@ -132,7 +132,7 @@ fn restart_only_key_rejects_the_whole_reload() {
     node.start().expect("daemon starts");
     node.set("relay.subject", NEW_SUBJECT).set("database.path", "other.db");
     node.write_config().expect("written");
-    let rejected = node.cli(&["reload", "--wait"]).expect("command runs");
+    let rejected = node.cli(&["reload"]).expect("command runs");
     assert_eq!(rejected.code, Some(78), "{rejected:?}");
     let text = rejected.stdout + &rejected.stderr;
     assert!(text.contains("database.path"), "the key is named: {text}");
@@ -152,7 +152,7 @@ fn unreachable_nats_url_rejects_the_whole_reload() {
     node.start().expect("daemon starts");
     node.set("relay.subject", NEW_SUBJECT).set("log.level", "debug").set("nats.urls", vec!["nats://127.0.0.1:9"]);
     node.write_config().expect("written");
-    let rejected = node.cli(&["reload", "--wait"]).expect("command runs");
+    let rejected = node.cli(&["reload"]).expect("command runs");
     assert_eq!(rejected.code, Some(78), "{rejected:?}");
     assert!(
         rejected.stderr.contains("keeping the previous one") && rejected.stderr.contains("refused"),
@@ -181,11 +181,11 @@ fn changing_nats_urls_under_load_loses_and_resends_nothing() {
         let url = if round % 2 == 0 { world.nats.url() } else { proxy.url() };
         node.set("nats.urls", vec![url]);
         node.write_config().expect("written");
-        run(&node, "reload --wait");
+        run(&node, "reload");
     }
     node.set("nats.urls", vec![world.nats.url()]);
     node.write_config().expect("written");
-    assert_eq!(node.cli(&["reload", "--wait"]).expect("command runs").code, Some(0));
+    assert_eq!(node.cli(&["reload"]).expect("command runs").code, Some(0));
     // Let the old connection finish its in-flight requests before the proxy is cut.
     await_published(&node, 1_200, s(60));
     proxy.cut();
@@ -219,7 +219,7 @@ fn sighup_storm_under_load_loses_no_event() {
     }
     await_published(&node, 1_000, s(60));
     assert_delivered(&world);
-    run(&node, "reload --wait");
+    run(&node, "reload");
     assert!(generation(&node) > 1, "at least one reload changed the configuration");
     let status = node.stop(s(30)).expect("daemon exits");
     assert!(status.success(), "{}", node.log());
@@ -252,7 +252,7 @@ fn shutdown_cancels_a_reload_and_rejects_new_ones() {
     node.signal(Signal::TERM).expect("sent");
     await_reload(&node, "rejected");
     assert_eq!(node.state().expect("a state"), "draining");
-    let rejected = node.cli(&["reload", "--wait"]).expect("command runs");
+    let rejected = node.cli(&["reload"]).expect("command runs");
     assert_eq!(rejected.code, Some(78), "{rejected:?}");
     assert!(rejected.stderr.contains("the daemon is stopping"), "{rejected:?}");
     world.nats.thaw().expect("thawed");
@@ -296,7 +296,7 @@ fn subject_change_with_in_doubt_events_stores_each_once() {
     let proxy = Proxy::start(world.nats.port());
     let node = node_with_in_doubt_events(&world, &proxy, |_| ());
     node.write_config().expect("written");
-    run(&node, "reload --wait");
+    run(&node, "reload");
     assert_stored_once(&world, &node);
 }
 
@@ -329,7 +329,7 @@ fn rows_record_the_right_stream_when_it_changes_under_load() {
         node.set("stream.name", name).set("stream.subjects", vec![format!("{prefix}.>")]);
         node.set("relay.subject", format!("{prefix}.{{aggregate_type}}.{{aggregate_id}}.{{event}}"));
         node.write_config().expect("written");
-        run(&node, "reload --wait");
+        run(&node, "reload");
     }
     await_published(&node, 9_000, s(60));
     assert!(!node.log().contains("no ack within"), "{}", node.log());
@@ -352,11 +352,11 @@ fn occupied_http_address_is_rejected_and_the_old_one_stays() {
     let other_program = std::net::TcpListener::bind("127.0.0.1:0").expect("listen");
     let occupied = other_program.local_addr().expect("an address").to_string();
     node.set("http.listen", occupied.as_str()).write_config().expect("written");
-    let text = run_expecting(&node, "reload --wait", 78);
+    let text = run_expecting(&node, "reload", 78);
     assert!(text.contains(&format!("cannot listen on {occupied}")), "{text}");
     assert_eq!(http_get(&old, "/livez").0, 200);
 
     // The daemon's own port is no obstacle.
     node.set("http.listen", old.replace("127.0.0.1", "")).write_config().expect("written");
-    run(&node, "reload --wait");
+    run(&node, "reload");
 }

@@ -192,7 +192,7 @@ fn corrupt_page_halts_the_daemon_and_is_not_published() {
         node.daemon().expect("started").try_wait().is_none(),
         "a halted daemon keeps running, which avoids a restart loop"
     );
-    assert!(node.cli(&["reload", "--wait"]).expect("command runs").code != Some(0), "a halted daemon rejects reloads");
+    assert!(node.cli(&["reload"]).expect("command runs").code != Some(0), "a halted daemon rejects reloads");
     assert_eq!(node.log().matches("halted: ").count(), 1, "{}", node.log());
     node.stop(s(10)).expect("daemon exits");
 

@@ -110,14 +110,14 @@ fn daemon_drops_root_but_keeps_its_secrets_socket_and_low_port() {
     // A reload rereads the secrets, this time without root privileges.
     node.set("http.hosts", vec!["other"]).write_config().expect("written");
     for (key, file) in [("nats.password_file", &password), ("secret_file", &secret)] {
-        let rejected = node.cli(&["reload", "--wait"]).expect("reload");
+        let rejected = node.cli(&["reload"]).expect("reload");
         let fix = format!("chgrp {NOBODY} {0} && chmod g+r {0}", file.display());
         assert_eq!(rejected.code, Some(78), "{rejected:?}");
         assert!(rejected.stderr.contains(key) && rejected.stderr.contains(&fix), "{rejected:?}");
         let fixed = std::process::Command::new("sh").args(["-c", &fix]).status().expect("sh");
         assert!(fixed.success());
     }
-    run(&node, "reload --wait");
+    run(&node, "reload");
     assert_eq!(node.http_address().expect("an HTTP address"), format!("127.0.0.1:{low_port}"));
     world.application(&node).commit(&events.take(20)).expect("committed");
     await_published(&node, 60, s(30));

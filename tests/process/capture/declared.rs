@@ -83,7 +83,7 @@ fn table_that_is_declared_again_is_compared() {
         }
         let mut declare = |tables: &[&str]| {
             node.set("capture.tables", tables.to_vec()).write_config().expect("write config");
-            run(&node, "reload --wait");
+            run(&node, "reload");
             await_captured(&node, tables);
             node.status().expect("a status")
         };

@@ -55,7 +55,7 @@ fn reconfigure(chaos: &mut Chaos, change: impl Fn(&mut Node)) -> bool {
             .expect("write file");
     }
     let targets = [&[0][..], &[1], &[0, 1]][chaos.rng.random_range(0..3)];
-    let reloaded = |index: &usize| chaos.nodes[*index].cli(&["reload", "--wait"]).expect("run command").code == Some(0);
+    let reloaded = |index: &usize| chaos.nodes[*index].cli(&["reload"]).expect("run command").code == Some(0);
     targets.iter().filter(|index| reloaded(index)).count() == chaos.nodes.len()
 }
 

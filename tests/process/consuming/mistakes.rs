@@ -53,7 +53,7 @@ fn commands_say_if_later_events_may_have_passed_a_dead_letter() {
         publish(&world, 7, 2, "order.cancelled");
         await_i64(&node, "SELECT coalesce(max(settled_seq), 0) FROM outboxd_inbox_position", 2..=2, s(20));
         set_handlers(&mut node, "order.placed", PLACE);
-        run(&node, "reload --wait");
+        run(&node, "reload");
 
         let is_overtaken = on_failed == Some("skip");
         assert_eq!(run_json(&node, "inbox list")[0]["may_be_overtaken"], is_overtaken);
@@ -82,7 +82,7 @@ fn waiting_events_outlast_a_mistyped_event_type() {
     await_i64(&node, WAITING, 2..=2, s(20));
 
     set_handlers(&mut node, "orders.placed", PLACE);
-    run(&node, "reload --wait");
+    run(&node, "reload");
     await_status(&node, "the reason", s(60), |status| {
         status["troubles"].to_string().contains("restore the handler, or discard the event")
     });
@@ -93,7 +93,7 @@ fn waiting_events_outlast_a_mistyped_event_type() {
     assert_eq!(node.log().matches("no handler matches events of this type").count(), 2, "{}", node.log());
 
     set_handlers(&mut node, "order.placed", PLACE);
-    run(&node, "reload --wait");
+    run(&node, "reload");
     await_string(&node, STATES, "void", s(20));
 }
 
@@ -122,7 +122,7 @@ fn migration_makes_events_wait_and_does_not_keep_the_daemon_from_starting() {
     await_published(&node, 1, s(20));
     assert_eq!(query_i64(&node, DEAD), 0);
     set_handlers(&mut node, "order.placed", &PLACE.replace("VALUES", "(id, total, state) VALUES"));
-    run(&node, "reload --wait");
+    run(&node, "reload");
     await_string(&node, STATES, "open,void", s(20));
 
     // A constraint violation is still the event's failure, and a syntax error still ends the daemon.
@@ -160,14 +160,14 @@ fn unreachable_handler_stops_only_its_inbox_until_it_is_corrected() {
         await_i64(&node, "SELECT count(*) FROM inbox_events WHERE durable = 'audit'", 1..=1, s(20));
         let status = await_status(&node, "the refusal", s(20), |status| has_problem(status, "inbox_refused"));
         assert_contains(&status["troubles"].to_string(), &["billing", advice]);
-        for command in ["reload --wait", "inbox replay --all --inbox billing"] {
+        for command in ["reload", "inbox replay --all --inbox billing"] {
             let output = try_run(&node, command);
             assert!(output.code != Some(0) && output.stderr.contains(advice), "{output:?}");
         }
         assert_eq!(query_i64(&node, "SELECT count(*) FROM outboxd_inbox_position WHERE durable = 'billing'"), 0);
 
         configure(&mut node, "parcel.*");
-        run(&node, "reload --wait");
+        run(&node, "reload");
         await_string(&node, STATES, "open", s(20));
         assert!(!has_problem(&node.status().expect("status"), "inbox_refused"));
     }
@@ -242,7 +242,7 @@ fn mistyped_file_of_an_http_handler_is_reported() {
     assert!(!try_run(&node, "config check").stderr.contains("cannot read"));
     let config = node.config_text().replace("secret_file", "ca_file = \"authority.pem\"\nsecret_file");
     node.write_config_text(&config).expect("write config");
-    for (command, code) in [("config check", 0), ("reload --wait", 0), ("doctor", 3)] {
+    for (command, code) in [("config check", 0), ("reload", 0), ("doctor", 3)] {
         assert_contains(&run_expecting(&node, command, code), &["ca_file: cannot read", "authority.pem"]);
     }
 }
@@ -264,7 +264,7 @@ fn application_that_responds_with_500_to_everything_is_down() {
     application.wait_for_accepted(ORDERS, s(60)).expect("every event");
     await_i64(&node, WAITING, 0..=0, s(20));
     node.set("inbox.max_deliver", 3).write_config().expect("write config");
-    run(&node, "reload --wait");
+    run(&node, "reload");
     publish(&world, 99, 1, "order.placed");
     await_status(&node, "a lone dead letter", s(60), |status| status["inbox"]["dead"] == 1);
 }

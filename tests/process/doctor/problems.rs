@@ -177,7 +177,7 @@ fn only_a_changed_file_counts_as_changed_whatever_the_environment() {
     node.set("relay.batch", 60).write_config().expect("write config");
     doctor(&node).assert_finding("running configuration", "warn", "has changed", "outboxd reload");
     // The variable overrides the key, so this reload changes nothing.
-    run(&node, "reload --wait");
+    run(&node, "reload");
     doctor(&node).assert_finding("running configuration", "ok", "the file is unchanged", "");
 }
 

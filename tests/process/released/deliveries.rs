@@ -148,7 +148,7 @@ fn assert_continues(fixture: &Path) {
     // A webhook that returns to the configuration continues at its position.
     let former = Receiver::start().expect("a receiver");
     node.add_webhook("former", &former.url()).write_config().expect("config.toml");
-    run(&node, "reload --wait");
+    run(&node, "reload");
     run(&node, "resume --webhook former");
     await_events(&former, &since_pause);
     await_rows(&node, "SELECT event_id FROM outbox_events WHERE status <> 'published'", &["scheduled"]);

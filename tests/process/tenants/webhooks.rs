@@ -122,7 +122,7 @@ fn endpoint_that_is_down_is_probed_and_costs_no_attempts() {
     let elapsed = seconds_between(&requests[before], &requests[before + 23]);
     assert!(elapsed >= 1.0, "24 requests in {elapsed:.2} s");
     scenario.receiver.always(Response::ok());
-    run(&scenario.node, "reload --wait");
+    run(&scenario.node, "reload");
     scenario.assert_received();
     await_webhook(&scenario.node, WEBHOOK, "recovery", |webhook| webhook["state"] == "active");
     let log = scenario.node.log();

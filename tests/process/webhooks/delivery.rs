@@ -19,7 +19,7 @@ fn await_role(node: &Node, role: &str) {
 
 fn reload(node: &Node) {
     node.write_config().expect("write config");
-    run(node, "reload --wait");
+    run(node, "reload");
 }
 
 /// Commits one event through `outboxd_emit`.

@@ -303,7 +303,7 @@ fn sql_error_fails_only_that_event() {
     assert_eq!(scenario.receiver.requests().len(), 6);
 
     scenario.node.set_webhook(WEBHOOK, "filter", "true").write_config().expect("write config");
-    run(&scenario.node, "reload --wait");
+    run(&scenario.node, "reload");
     scenario.retry("poison");
     scenario.assert_delivered();
 }

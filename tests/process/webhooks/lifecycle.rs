@@ -16,7 +16,7 @@ use crate::support::{await_published, count_by_status, executable, http_get};
 /// Writes the configuration and reloads it. Returns the exit code and everything that the command printed.
 fn reload(node: &Node) -> (Option<i32>, String) {
     node.write_config().unwrap();
-    let output = node.cli(&["reload", "--wait"]).unwrap();
+    let output = node.cli(&["reload"]).unwrap();
     (output.code, output.stdout + &output.stderr)
 }
 

@@ -98,7 +98,7 @@ fn each_problem_names_the_command_that_fixes_it() {
     await_webhook(&node, "billing", "an empty backlog", |webhook| webhook["pending"] == 0);
 
     node.remove_webhook("billing").write_config().expect("write config");
-    run(&node, "reload --wait");
+    run(&node, "reload");
     await_webhook(&node, "billing", "the removal", |webhook| webhook["state"] == "removed");
     assert_eq!(suggested_command(&node, "Webhook billing is no longer configured"), "webhook remove billing");
 }

@@ -114,6 +114,6 @@ impl Site {
 
     pub(super) fn reload(&self) {
         self.node.write_config().expect("write config");
-        run(&self.node, "reload --wait");
+        run(&self.node, "reload");
     }
 }

@@ -35,7 +35,7 @@ impl Site {
     pub(super) fn reload_with_handler(&mut self, event_type: &str, sql: &str) {
         self.node.wait_until_ready().expect("the daemon is ready");
         self.set_handler(event_type, sql);
-        run(&self.node, "reload --wait");
+        run(&self.node, "reload");
     }
 
     pub(super) fn fix_handler_and_retry(&mut self) {
