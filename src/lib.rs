@@ -88,4 +88,6 @@ pub mod relay;
 #[doc(hidden)]
 pub mod signals;
 #[doc(hidden)]
+pub mod status;
+#[doc(hidden)]
 pub mod telemetry;

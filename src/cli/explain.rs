@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn every_problem_has_an_explanation() {
-        let kinds = crate::control::problems::ProblemKind::ALL.iter().map(|kind| kind.policy().name);
+        let kinds = crate::status::problems::ProblemKind::ALL.iter().map(|kind| kind.policy().name);
         assert_eq!(Vec::from_iter(kinds.filter(|kind| find(kind).is_none())), [""; 0]);
         assert_eq!(find("webhook_rejecting").unwrap().heading, "OutboxdWebhookRejecting");
     }

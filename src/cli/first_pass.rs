@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::cli::render;
-use crate::control::status::Status;
+use crate::status::document::Status;
 use crate::telemetry::shared_status::CaptureLog;
 
 /// The limits of the pause between two requests for the status. The pause grows with the wait.

@@ -10,8 +10,8 @@ use crate::cli::render::{self, escape_control};
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::control::protocol::Request;
-use crate::control::status::Status;
 use crate::control::{ReloadOutcome, ReloadResult};
+use crate::status::document::Status;
 use outboxd_store::suggest;
 
 /// How long the command may wait for a first pass if systemd runs it. systemd fails a reload after 90 s.

@@ -15,13 +15,14 @@ use crate::cli::context::{self, Context};
 use crate::cli::render::{self, bytes, duration, escape_control};
 use crate::cli::tenants::{self, TenantSet};
 use crate::cli::{CliError, Exit};
+use crate::control::Health;
 use crate::control::client::RequestOutcome;
-use crate::control::orphaned_wals;
-use crate::control::problems::{self, ProblemLevel, ProblemTopic, StatusProblem};
 use crate::control::protocol::Request;
 use crate::control::starting::STARTING;
-use crate::control::status::{DurableStatus, Status};
-use crate::control::{Health, stats};
+use crate::status::document::{DurableStatus, Status};
+use crate::status::orphaned_wals;
+use crate::status::problems::{self, ProblemLevel, ProblemTopic, StatusProblem};
+use crate::status::stats;
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{CaptureLog, ConsumerStatus, DaemonState, ListenerStatus};
 use outboxd_admin::maintenance::{lock, session};
@@ -445,7 +446,7 @@ fn describe_replay(replay: &ReplayStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::status::ParkedStatus;
+    use crate::status::document::ParkedStatus;
     use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
     use outboxd_admin::reports::statistics::{DatabaseStats, OutboxCounts};
     use outboxd_relay::publisher::batch_tuner::PublishMode;

@@ -8,16 +8,11 @@ pub mod erase;
 pub mod history;
 pub(crate) mod ingest;
 pub(crate) mod operate;
-pub(crate) mod orphaned_wals;
-pub mod problems;
 pub(crate) mod protocol;
 pub(crate) mod rates;
 pub mod server;
 pub(crate) mod socket;
 pub(crate) mod starting;
-pub(crate) mod stats;
-pub(crate) mod status;
-pub(crate) mod supervision;
 pub mod tenants;
 pub(crate) mod timeline;
 pub(crate) mod webhook_test;
@@ -27,7 +22,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use rusqlite::Transaction;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -37,6 +31,9 @@ use crate::database::writer::{JobKind, Writer};
 use crate::exit::Exit;
 use crate::limits;
 use crate::ports::{Clock, StreamEraser};
+use crate::status::document::Status;
+use crate::status::stats::{ReadCheck, StatsReader};
+use crate::status::{orphaned_wals, problems};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::recent_log;
 use crate::telemetry::request_log::{LoggedRequest, RequestFilter};
@@ -50,16 +47,9 @@ use outboxd_store::outbox::pause;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::suggestion::spelling::did_you_mean;
 use protocol::Request;
-use status::Status;
 
 /// An operator's write transaction. Its result becomes the body of the reply.
 type OperatorJob = Box<dyn FnMut(&Transaction<'_>) -> Result<Outcome, StoreError> + Send>;
-
-/// Reads the database statistics on a read connection.
-pub(crate) type StatsReader = Arc<dyn Fn() -> BoxFuture<'static, Result<DatabaseStats, StoreError>> + Send + Sync>;
-
-/// Checks that the database can be read.
-pub(crate) type ReadCheck = Arc<dyn Fn() -> BoxFuture<'static, Result<(), StoreError>> + Send + Sync>;
 
 /// A message to the daemon's main loop.
 ///
@@ -227,6 +217,18 @@ impl Services {
                 webhook.last_error = None;
             }
         });
+    }
+
+    /// Returns the series of `outboxd_problems` for the status that these statistics give.
+    pub(crate) fn problem_gauges(&self, stats: &DatabaseStats) -> Vec<problems::Gauge> {
+        let now = self.clock.now();
+        let status = Status::running(&self.shared_status().snapshot(), stats, self.stuck_loops(), now);
+        match self.tenants.as_ref().map(|tenants| &tenants.table) {
+            Some(table) => {
+                problems::gauges(&status.with_tenants(table.status(now)).troubles, &table.count_problems(now))
+            }
+            None => problems::gauges(&status.troubles, &Default::default()),
+        }
     }
 
     fn stuck_loops(&self) -> Vec<String> {

@@ -14,9 +14,9 @@ use rusqlite::{Connection, Transaction};
 
 use crate::control::ControlMsg;
 use crate::control::protocol::{Fault, Request};
-use crate::control::status::PauseEnd;
 use crate::database::writer::JobKind;
 use crate::exit::Exit;
+use crate::status::document::PauseEnd;
 use outboxd_admin::erase::columns;
 use outboxd_admin::erase::excluded;
 use outboxd_capture as capture;

@@ -1,17 +1,4 @@
-//! What operators see of a daemon that serves one file per tenant.
-//!
-//! The daemon records each file's condition and last statistics in a [`TenantTable`]. Status, metrics and the list of
-//! tenants are computed from that table alone, so they never open a file and no file can delay them. A request that
-//! needs a tenant's data opens the file through [`TenantServices::open`].
-//!
-//! A tenant's problem is counted and named, but never affects the daemon's liveness or readiness.
-
-mod entry;
-mod peers;
-mod table;
-#[cfg(test)]
-mod tests;
-mod totals;
+//! Opens tenants' files for requests, and answers the others from the [`TenantTable`].
 
 use std::sync::Arc;
 
@@ -19,17 +6,16 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use crate::control::ingest::Ingest;
-use crate::control::status::Status;
 use crate::control::{DatabaseServices, Services};
 use crate::database::current_store::CurrentStore;
 use crate::database::writer::Writer;
 use crate::ports::Clock;
+use crate::status::document::Status;
+use crate::status::tenants::TenantTable;
 use crate::telemetry::shared_status::{LiveStatus, SharedDatabaseStatus};
-pub(crate) use entry::SETUP_TIME;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_tenants::pattern::TenantPattern;
 use outboxd_tenants::types::TenantName;
-pub(crate) use table::TenantTable;
 
 /// Opens a tenant's file. Fails with [`StoreError::NotFound`] for an unknown name, and with [`StoreError::Refused`] if
 /// the file cannot be used.

@@ -18,13 +18,13 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::config::Config;
-use crate::control::problems::source_taken_fix;
 use crate::daemon::{StartError, store_failure};
 use crate::database::DatabaseContext;
 use crate::database::pool::Store;
 use crate::database::writer::JobKind;
 use crate::nats::JetStream;
 use crate::nats::publish::duplicate_source::{Claim, Detection, Monitor};
+use crate::status::problems::source_taken_fix;
 use crate::telemetry::shared_status::RelayRole;
 use outboxd_event::Millis;
 use outboxd_inbox::store::twin;

@@ -10,10 +10,10 @@ use tokio::sync::mpsc;
 
 use crate::config::LoadedConfig;
 use crate::control::Services;
-use crate::control::status::Status;
 use crate::daemon::{Daemon, DaemonUser, Environment, RunOptions, run_on_runtimes, work_threads};
 use crate::exit::Exit;
 use crate::signals::{Signal, Signals};
+use crate::status::document::Status;
 use crate::telemetry::sd_notify::Notifier;
 use outboxd_store::sqlite::error::{StoreError, chain};
 

@@ -271,8 +271,8 @@ pub(super) fn database_services(
     configure_ingest(&ingest, config, &database.source);
     DatabaseServices {
         status: context.shared_status.clone(),
-        read_check: control::stats::read_check(store.clone()),
-        stats: control::stats::reader(store, database.source.clone(), context.clock.clone()),
+        read_check: crate::status::stats::read_check(store.clone()),
+        stats: crate::status::stats::reader(store, database.source.clone(), context.clock.clone()),
         writer: context.writer.clone(),
         ingest,
         rates: RateMeter::default(),

@@ -6,10 +6,10 @@ use axum::extract::State;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::control::status::{CaptureStatus, WithheldColumns};
 use crate::http::AppState;
 use crate::http::queries::read;
 use crate::http::response::JsonResult;
+use crate::status::document::{CaptureStatus, WithheldColumns};
 use outboxd_admin::reports::statistics::CaptureStats;
 use outboxd_capture::backfill::{BackfillKind, BackfillPosition};
 use outboxd_capture::overview::CaptureOverview;

@@ -13,9 +13,9 @@ use serde_json::{Map, Value};
 
 use crate::control::erase::Erasure;
 use crate::control::history::Sample;
-use crate::control::status::{Status, TenantList};
 use crate::http::response::Json;
 use crate::http::{assets, captures, events, health, ndjson, operate, problem, queries};
+use crate::status::document::{Status, TenantList};
 use crate::telemetry::recent_log::LogLine;
 use crate::telemetry::request_log::LoggedRequest;
 use outboxd_admin::reports::browse::{EventCounts, EventPayload};

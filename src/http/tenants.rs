@@ -12,7 +12,6 @@ use axum::response::Response;
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
 
-use crate::control::status::TenantList;
 use crate::control::tenants::unknown_tenant;
 use crate::http::AppState;
 use crate::http::body::discard_and_reject;
@@ -20,6 +19,7 @@ use crate::http::problem::{Problem, bad_request};
 use crate::http::queries::{query_params, row_limit};
 use crate::http::response::{Json, JsonResult};
 use crate::limits;
+use crate::status::document::TenantList;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::suggest;
 use outboxd_store::suggestion::{Target, Tenants};

@@ -90,7 +90,7 @@ async fn start_server_with_timeout(config: Http, commit_timeout: Duration) -> Te
     statistics.counts.outbox.pending = 4;
     let figures = Arc::new(Mutex::new(Some(statistics)));
     let shared = figures.clone();
-    let read: crate::control::StatsReader = Arc::new(move || {
+    let read: crate::status::stats::StatsReader = Arc::new(move || {
         let result = shared.lock().unwrap().clone().ok_or(StoreError::Crashed("gone".into()));
         Box::pin(std::future::ready(result))
     });
@@ -104,7 +104,7 @@ async fn start_server_with_timeout(config: Http, commit_timeout: Duration) -> Te
         database: crate::control::DatabaseServices {
             status: shared_status,
             stats: read,
-            read_check: crate::control::stats::read_check(store.clone().into()),
+            read_check: crate::status::stats::read_check(store.clone().into()),
             writer: writer.clone(),
             ingest: Ingest::new(store, writer).with_timeout(commit_timeout),
             rates: crate::control::rates::RateMeter::default(),

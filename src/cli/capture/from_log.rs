@@ -12,7 +12,7 @@ use crate::cli::CliError;
 use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::control::protocol::Request;
-use crate::control::status::Status;
+use crate::status::document::Status;
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_capture::Captures;
 use outboxd_capture::backfill::BackfillKind;

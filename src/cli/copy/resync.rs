@@ -16,7 +16,7 @@ use crate::cli::{CliError, Exit};
 use crate::control::client::RequestOutcome;
 use crate::control::operate::{ResyncStep, Tally};
 use crate::control::protocol::Request;
-use crate::control::status::Status;
+use crate::status::document::Status;
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_capture::Captures;

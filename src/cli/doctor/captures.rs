@@ -6,7 +6,7 @@ use rusqlite::Connection;
 
 use crate::cli::capture::verification::describe_verification;
 use crate::cli::findings::{CAPTURED_COLUMNS, SKIPPED_TABLES};
-use crate::control::status::{CaptureStatus, Status};
+use crate::status::document::{CaptureStatus, Status};
 use outboxd_admin::maintenance::check::{Finding, Level};
 use outboxd_admin::reports::statistics::CaptureStats;
 use outboxd_capture::Captures;

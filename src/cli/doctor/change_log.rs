@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::processes::CapturedDatabase;
-use crate::control::status::Status;
+use crate::status::document::Status;
 use crate::telemetry::humanize::{abridged, count};
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_admin::maintenance::check::Finding;

@@ -7,9 +7,9 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use crate::config::{Config, EndpointFiles, Webhook};
-use crate::control::problems::Diagnosis;
-use crate::control::status::{Status, WebhookStatus};
 use crate::http_client::{ClientOptions, HttpClient};
+use crate::status::document::{Status, WebhookStatus};
+use crate::status::problems::Diagnosis;
 use outboxd_admin::maintenance::check::Finding;
 use outboxd_store::suggest;
 

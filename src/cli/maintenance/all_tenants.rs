@@ -7,7 +7,7 @@ use crate::cli::context::Context;
 use crate::cli::tenants::{FileUse, TenantSet};
 use crate::cli::{CliError, Exit};
 use crate::control::protocol::Request;
-use crate::control::status::Status;
+use crate::status::document::Status;
 use crate::telemetry::shared_status::DaemonState;
 use outboxd_admin::maintenance::lock::{DirectoryLock, ExclusiveLock};
 use outboxd_admin::maintenance::session::Observer;

@@ -20,7 +20,7 @@ use crate::cli::CliError;
 use crate::cli::context::Context;
 use crate::config::{self, LoadOptions};
 use crate::control::protocol::Request;
-use crate::control::status::Status;
+use crate::status::document::Status;
 use outboxd_store::suggestion::Target;
 
 /// How long a started daemon may take for its first connection to NATS before the command says that it has none.

@@ -21,7 +21,7 @@ use crate::cli::{CliError, Exit};
 use crate::config::Config;
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
-use crate::control::status::Status;
+use crate::status::document::Status;
 use outboxd_capture::external::reader;
 use outboxd_store::sqlite::connection::{parent_dir, sidecar};
 use outboxd_store::sqlite::{lock_file, permissions};

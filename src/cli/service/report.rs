@@ -12,7 +12,7 @@ use crate::cli::Exit;
 use crate::cli::config::ConfigCheck;
 use crate::cli::report::{Output, Report};
 use crate::config::Problems;
-use crate::control::status::Status;
+use crate::status::document::Status;
 use crate::telemetry::humanize::count;
 use outboxd_store::suggest;
 

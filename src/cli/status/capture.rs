@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use super::join;
 use crate::cli::capture::verification::describe_verification;
-use crate::control::problems::ProblemKind;
-use crate::control::status::{CaptureStatus, DatabaseStatus, Status, WithheldColumns};
+use crate::status::document::{CaptureStatus, DatabaseStatus, Status, WithheldColumns};
+use crate::status::problems::ProblemKind;
 use crate::telemetry::humanize::{abridged, bytes, count, duration};
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_capture::declared::SkippedTable;

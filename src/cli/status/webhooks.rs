@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{count_if_nonzero, join};
 use crate::config::{Config, Webhook, endpoint_url};
-use crate::control::status::WebhookStatus;
+use crate::status::document::WebhookStatus;
 use crate::telemetry::humanize::{count, duration};
 use crate::telemetry::shared_status::WebhookState;
 

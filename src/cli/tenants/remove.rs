@@ -15,7 +15,7 @@ use crate::cli::{CliError, confirm, maintenance};
 use crate::config::LoadOptions;
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
-use crate::control::status::{Status, TenantState};
+use crate::status::document::{Status, TenantState};
 use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::lock::ExclusiveLock;
 use outboxd_admin::maintenance::session;

@@ -6,7 +6,7 @@ use crate::cli::context::Context;
 use crate::cli::render::{self, Listing, cells};
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, status};
-use crate::control::status::WebhookStatus;
+use crate::status::document::WebhookStatus;
 
 #[derive(Serialize)]
 pub(super) struct WebhookList(Vec<WebhookStatus>);

@@ -8,7 +8,7 @@ use crate::cli::{CliError, maintenance};
 use crate::config::LoadOptions;
 use crate::control::operate::{WebhookRemoved, series};
 use crate::control::protocol::Request;
-use crate::control::status::Status;
+use crate::status::document::Status;
 use outboxd_relay::webhook::removal::{self, RemovalStep};
 use outboxd_setup::direct;
 use outboxd_store::suggest;

@@ -14,11 +14,11 @@ use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit, render, verify};
 use crate::config::{DEFAULT_WEBHOOK, Webhook};
 use crate::control::protocol::Request;
-use crate::control::status::Status;
 use crate::control::webhook_test::{
     self, EVENT_TYPE, PREVIEW_BYTES, RequestPreview, TestEvent, TestOutcome, WebhookTest, WebhookTester,
 };
 use crate::http_client::{ClientOptions, HttpClient};
+use crate::status::document::Status;
 use crate::telemetry::request_log::RequestResult;
 use outboxd_setup::direct;
 use outboxd_store::outbox::rows;

@@ -6,8 +6,8 @@ use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::control::status::PauseEnd;
 use crate::exit::Exit;
+use crate::status::document::PauseEnd;
 use outboxd_admin::erase::EraseProgress;
 use outboxd_capture::backfill::BackfillProgress;
 use outboxd_capture::exclusion::Exclusion;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::control::Services;
-use crate::control::status::Status;
+use crate::status::document::Status;
 use crate::telemetry::shared_status::CaptureLog;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

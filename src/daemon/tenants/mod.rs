@@ -29,7 +29,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, LoadedConfig, ReloadPlan, Watch};
-use crate::control::tenants::{OpenTenant, TenantServices, TenantTable};
+use crate::control::tenants::{OpenTenant, TenantServices};
 use crate::control::{ControlMsg, Services};
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::describe_rate_limit;
@@ -40,6 +40,7 @@ use crate::database::directory_watcher::{self, DirectoryWatcher};
 use crate::exit::Exit;
 use crate::limits;
 use crate::signals::Signal;
+use crate::status::tenants::TenantTable;
 use crate::telemetry::shared_status::{DatabasePhase, RelayRole};
 use active::Shutdown;
 use destinations::SharedDestinations;

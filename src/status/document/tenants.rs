@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::PauseEnd;
-use crate::control::problems::ProblemKind;
+use crate::status::problems::ProblemKind;
 use crate::telemetry::shared_status::{LiveTenants, TenantCounts};
 use outboxd_admin::reports::statistics::{OutboxCounts, WebhookBacklog};
 use outboxd_tenants::types::Condition;

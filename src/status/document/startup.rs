@@ -1,6 +1,6 @@
 //! Distinguishes the first attempt to connect from an outage, so that a normal start reports no problem.
 
-use crate::control::problems::STARTUP_SECONDS;
+use crate::status::problems::STARTUP_SECONDS;
 use crate::telemetry::shared_status::LiveStatus;
 use outboxd_event::{Millis, time};
 
@@ -15,7 +15,7 @@ pub(crate) fn is_connecting(live: &LiveStatus, now: Millis) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::status::Status;
+    use crate::status::document::Status;
     use crate::telemetry::shared_status::{ConsumerState, ConsumerStatus};
     use outboxd_admin::reports::statistics::DatabaseStats;
     use outboxd_event::jetstream::types::ConnectionState;

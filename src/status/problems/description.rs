@@ -7,7 +7,7 @@ use crate::telemetry::humanize::shortlist;
 
 /// What the views say about a problem.
 #[derive(Clone, Debug, Default)]
-pub(in crate::control) struct Description {
+pub(in crate::status) struct Description {
     pub(super) headline: String,
     /// The cause, the consequence or the remedy.
     pub(super) detail: String,
@@ -68,7 +68,7 @@ impl Description {
     }
 
     /// Returns the line for the list of tenants.
-    pub(in crate::control) fn into_reason(self) -> String {
+    pub(in crate::status) fn into_reason(self) -> String {
         self.reason.unwrap_or_else(|| format!("{}: {}", self.headline, self.detail))
     }
 }

@@ -1,8 +1,8 @@
 //! Describes the problems of the daemon and of its database.
 
 use super::description::Description;
-use crate::control::status::Status;
-use crate::control::supervision::Supervision;
+use crate::status::document::Status;
+use crate::status::supervision::Supervision;
 use crate::telemetry::humanize::{count_with, duration};
 use crate::telemetry::shared_status::ConfigStatus;
 use outboxd_store::sqlite::orphaned_wal;

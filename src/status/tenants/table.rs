@@ -9,11 +9,11 @@ use parking_lot::{Mutex, MutexGuard};
 use super::entry::{Entry, Reading, Row, class};
 use super::peers::Peers;
 use super::totals;
-use crate::control::StatsReader;
-use crate::control::problems::ProblemKind;
-use crate::control::status::{Status, TenantList, TenantProblem, TenantsStatus};
 use crate::database::directory_watcher::WatcherStatus;
 use crate::ports::Clock;
+use crate::status::document::{Status, TenantList, TenantProblem, TenantsStatus};
+use crate::status::problems::ProblemKind;
+use crate::status::stats::StatsReader;
 use crate::telemetry::shared_status::{
     DatabasePhase, LiveDatabaseStatus, LiveStatus, LiveTenants, LiveWebhookStatus, ParkedAggregate,
     SharedDatabaseStatus, TenantCounts,
@@ -215,7 +215,7 @@ impl TenantTable {
     }
 
     /// Adds the live state of all tenants to the status of all files together.
-    pub(super) fn add_live_totals(&self, total: &mut LiveDatabaseStatus, now: Millis) {
+    pub(crate) fn add_live_totals(&self, total: &mut LiveDatabaseStatus, now: Millis) {
         let tenants = self.compared();
         let mut parked = Vec::new();
         let mut parked_aggregates = 0;
@@ -248,7 +248,7 @@ impl TenantTable {
     }
 
     /// Returns the status of one tenant. `live` has the state that all tenants share.
-    pub(super) fn status_of(
+    pub(crate) fn status_of(
         &self,
         name: &str,
         pattern: &TenantPattern,

@@ -7,17 +7,23 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use rusqlite::Connection;
 use tokio::time::Instant;
 
-use crate::control::{ReadCheck, StatsReader};
 use crate::database::current_store::CurrentStore;
 use crate::ports::Clock;
 use outboxd_admin::reports::statistics::{self, DatabaseStats};
 use outboxd_event::Millis;
 use outboxd_setup::direct;
 use outboxd_store::sqlite::error::Result;
+
+/// Reads the database statistics on a read connection.
+pub(crate) type StatsReader = Arc<dyn Fn() -> BoxFuture<'static, Result<DatabaseStats>> + Send + Sync>;
+
+/// Checks that the database can be read.
+pub(crate) type ReadCheck = Arc<dyn Fn() -> BoxFuture<'static, Result<()>> + Send + Sync>;
 
 /// The maximum age of the cached count of published rows.
 const MAX_CACHE_AGE: Duration = Duration::from_secs(60);

@@ -1,7 +1,7 @@
 //! The problems as `doctor` reports them.
 
 use super::{Check, Facts, Problem, ProblemKind, ProblemLevel, StatusProblem, find};
-use crate::control::status::{Status, TenantProblem, TenantSummary};
+use crate::status::document::{Status, TenantProblem, TenantSummary};
 use outboxd_admin::maintenance::check::{Finding, Level};
 use outboxd_store::suggest;
 

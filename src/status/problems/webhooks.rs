@@ -2,7 +2,7 @@
 
 use super::description::Description;
 use super::outbox::{blocked, since, waiting_for_retry};
-use crate::control::status::{PauseEnd, WebhookStatus};
+use crate::status::document::{PauseEnd, WebhookStatus};
 use crate::telemetry::humanize::{count, count_with, duration};
 use outboxd_admin::reports::statistics::{Retries, WebhookBacklog};
 use outboxd_event::Millis;

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use serde::Deserialize;
 
-use crate::control::problems::{self, Diagnosis, ProblemKind, ProblemLevel, gauges, merge};
-use crate::control::status::{Status, TenantsStatus};
-use crate::control::tenants::TenantTable;
+use crate::status::document::{Status, TenantsStatus};
+use crate::status::problems::{self, Diagnosis, ProblemKind, ProblemLevel, gauges, merge};
+use crate::status::tenants::TenantTable;
 use crate::telemetry::shared_status::{
     CaptureLog, ConsumerState, ConsumerStatus, DatabasePhase, LastReload, LiveStatus, LiveWebhookStatus,
     ParkedAggregate, RelayRole, SharedDatabaseStatus,

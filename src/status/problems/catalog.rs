@@ -4,7 +4,7 @@
 //! problem in [`find`](super::find). Every view then shows it.
 
 use super::{ProblemLevel, ProblemTopic};
-use crate::control::status::TenantProblem;
+use crate::status::document::TenantProblem;
 use outboxd_admin::maintenance::check::Level::{self, Fail, Warn};
 
 /// How the views treat a kind of problem.

@@ -2,8 +2,8 @@
 
 use super::description::Description;
 use super::facts::ParkedFacts;
-use crate::control::status::PauseEnd;
-use crate::control::status::RelayStatus;
+use crate::status::document::PauseEnd;
+use crate::status::document::RelayStatus;
 use crate::telemetry::humanize::{abridged, count, count_with, duration};
 use crate::telemetry::shared_status::{NatsStatus, ReturnedMessages, loss_remedy};
 use outboxd_admin::reports::statistics::{OutboxCounts, Retries};

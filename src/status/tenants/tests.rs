@@ -4,9 +4,9 @@ use std::path::Path;
 
 use super::TenantTable;
 use super::entry::{Entry, Reading};
-use crate::control::problems::ProblemLevel;
 use crate::control::socket;
-use crate::control::status::{Status, TenantProblem, TenantState};
+use crate::status::document::{Status, TenantProblem, TenantState};
+use crate::status::problems::ProblemLevel;
 use crate::telemetry::shared_status::{
     DaemonState, LiveStatus, LiveWebhookStatus, ParkedAggregate, SharedDatabaseStatus, WebhookState,
 };

@@ -5,7 +5,7 @@ use super::catalog::ProblemKind::{self, *};
 use super::description::Description;
 use super::facts::{Facts, TenantFacts, WebhookFacts};
 use super::{capture, database, disks, inbox, outbox, tenants, webhooks};
-use crate::control::status::{DurableStatus, Status, TenantProblem, TenantsStatus, WebhookStatus};
+use crate::status::document::{DurableStatus, Status, TenantProblem, TenantsStatus, WebhookStatus};
 use crate::telemetry::shared_status::{
     CaptureLog, ConsumerState, ConsumerStatus, DaemonState, LastReload, RelayRole, WebhookState,
 };
@@ -36,7 +36,7 @@ const LONG_DELAY_SECONDS: f64 = 300.0;
 pub(crate) const STARTUP_SECONDS: f64 = 10.0;
 
 /// Something that is wrong.
-pub(in crate::control) struct Problem<'a> {
+pub(in crate::status) struct Problem<'a> {
     kind: ProblemKind,
     /// How `doctor` reports the problem.
     pub(super) check: Check,
@@ -44,12 +44,12 @@ pub(in crate::control) struct Problem<'a> {
 }
 
 impl Problem<'_> {
-    pub(in crate::control) fn kind(&self) -> ProblemKind {
+    pub(in crate::status) fn kind(&self) -> ProblemKind {
         self.kind
     }
 
     /// Returns what each view says. Suggested commands are those for the current target.
-    pub(in crate::control) fn describe(&self) -> Description {
+    pub(in crate::status) fn describe(&self) -> Description {
         (self.describe)()
     }
 }
@@ -77,7 +77,7 @@ impl<'a> Found<'a> {
 /// Returns all problems. Those that stop everything come before partial ones.
 ///
 /// It runs for every tenant in every status, and therefore builds no text.
-pub(in crate::control) fn find<'a>(facts: &'a Facts<'a>) -> Vec<Problem<'a>> {
+pub(in crate::status) fn find<'a>(facts: &'a Facts<'a>) -> Vec<Problem<'a>> {
     let mut found = Found::default();
     find_in_database(facts, &mut found);
     if let Some(status) = facts.status {

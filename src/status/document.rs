@@ -4,7 +4,7 @@
 //! structure is filled from the database alone. The field names are a public interface, to which fields may be added.
 
 mod capture;
-pub(super) mod startup;
+pub(crate) mod startup;
 mod tenants;
 mod webhook;
 
@@ -14,7 +14,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::control::problems::{self, StatusProblem};
+use crate::status::problems::{self, StatusProblem};
 use crate::telemetry::shared_status::{
     Activity, ConfigStatus, ConsumerStatus, DaemonState, DatabaseProblems, ListenerStatus, LiveDatabaseStatus,
     LiveStatus, NatsStatus, RelayRole, WebhookState,

@@ -1,6 +1,6 @@
 //! Tests of the problems of webhooks.
 
-use crate::control::status::Status;
+use crate::status::document::Status;
 use crate::telemetry::shared_status::{LiveStatus, LiveWebhookStatus};
 use outboxd_admin::reports::statistics::{DatabaseStats, Retries, WebhookCounts};
 use outboxd_event::Millis;

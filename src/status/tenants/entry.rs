@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use super::peers::{Peers, Profile};
-use crate::control::problems::{self, Facts, ParkedFacts, Problem, ProblemKind, TenantFacts, WebhookFacts};
-use crate::control::status::{PauseEnd, Status, TenantProblem, TenantSummary, TenantWebhook};
+use crate::status::document::{PauseEnd, Status, TenantProblem, TenantSummary, TenantWebhook};
+use crate::status::problems::{self, Facts, ParkedFacts, Problem, ProblemKind, TenantFacts, WebhookFacts};
 use crate::telemetry::shared_status::{
     DatabaseProblems, LiveDatabaseStatus, ParkedAggregate, ReturnedMessages, SharedDatabaseStatus,
 };

@@ -1,6 +1,6 @@
 //! What problems are found in: a view of a status, or of a tenant, for which a status would cost too much.
 
-use crate::control::status::{PauseEnd, Status, WebhookStatus};
+use crate::status::document::{PauseEnd, Status, WebhookStatus};
 use crate::telemetry::shared_status::{DatabaseProblems, WebhookState};
 use outboxd_admin::reports::statistics::{OutboxCounts, Retries, WebhookBacklog};
 use outboxd_capture::declared::SkippedTable;
@@ -13,7 +13,7 @@ const NAMED_PARKED: usize = 3;
 
 /// What is known about one file, or about the files of all tenants together.
 #[derive(Debug)]
-pub(in crate::control) struct Facts<'a> {
+pub(in crate::status) struct Facts<'a> {
     /// What concerns the daemon as a whole. `None` for a row in the list of tenants.
     pub status: Option<&'a Status>,
     pub tenant: Option<TenantFacts<'a>>,
@@ -39,7 +39,7 @@ pub(in crate::control) struct Facts<'a> {
 
 /// What only the table of tenants knows about a file.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::control) struct TenantFacts<'a> {
+pub(in crate::status) struct TenantFacts<'a> {
     pub name: &'a str,
     pub condition: &'a Condition,
     pub warnings: &'a [SchemaWarning],
@@ -53,14 +53,14 @@ pub(in crate::control) struct TenantFacts<'a> {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::control) struct ParkedFacts<'a> {
+pub(in crate::status) struct ParkedFacts<'a> {
     pub aggregates: u64,
     /// The first few, each with its reason.
     pub first: Vec<(&'a str, &'a str)>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(in crate::control) struct WebhookFacts<'a> {
+pub(in crate::status) struct WebhookFacts<'a> {
     /// What concerns the endpoint, which all tenants share. `None` for a row in their list.
     pub status: Option<&'a WebhookStatus>,
     pub name: &'a str,

@@ -24,8 +24,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::control::Services;
-use crate::control::status::Status;
+use crate::status::document::Status;
 pub use catalog::Check;
 pub(crate) use catalog::ProblemKind;
 pub(crate) use database::finish_maintenance;
@@ -35,7 +34,6 @@ pub(super) use detection::{Problem, find};
 pub(crate) use diagnosis::{Diagnosis, merge};
 pub(super) use facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
 pub(crate) use outbox::{backlog, source_taken_fix};
-use outboxd_admin::reports::statistics::DatabaseStats;
 
 /// The severity of a problem, with the same names as in `doctor`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
@@ -151,16 +149,4 @@ pub(crate) fn gauges(troubles: &[StatusProblem], tenants: &BTreeMap<ProblemKind,
         Some((kind.policy().name, level, listed.max(tenants.get(kind).copied().unwrap_or(0))))
     };
     ProblemKind::ALL.iter().filter_map(gauge).collect()
-}
-
-impl Services {
-    /// Returns the series of `outboxd_problems` for the status that these statistics give.
-    pub(crate) fn problem_gauges(&self, stats: &DatabaseStats) -> Vec<Gauge> {
-        let now = self.clock.now();
-        let status = Status::running(&self.shared_status().snapshot(), stats, self.stuck_loops(), now);
-        match self.tenants.as_ref().map(|tenants| &tenants.table) {
-            Some(table) => gauges(&status.with_tenants(table.status(now)).troubles, &table.count_problems(now)),
-            None => gauges(&status.troubles, &BTreeMap::new()),
-        }
-    }
 }
