@@ -25,8 +25,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::status::document::Status;
-pub use catalog::Check;
-pub(crate) use catalog::ProblemKind;
+pub(crate) use catalog::{Check, ProblemKind};
 pub(crate) use database::finish_maintenance;
 use description::Description;
 pub(crate) use detection::{LATE_SECONDS, STARTUP_SECONDS};

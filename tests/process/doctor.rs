@@ -146,7 +146,7 @@ fn events_that_need_an_operator_are_counted() {
         ),
     );
     let report = DoctorReport::run(&node);
-    report.assert_finding("failed events", "warn", "1 failed, 1 aggregate blocked", "outboxd events retry ID");
+    report.assert_finding("failed events", "fail", "1 failed, 1 aggregate blocked", "outboxd events retry ID");
     report.assert_finding(
         "inbound dead letters",
         "warn",

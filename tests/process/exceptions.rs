@@ -88,7 +88,7 @@ fn status_reports_a_deleted_stream_until_it_is_repaired() {
     await_published(&node, 14, s(60));
     let status = await_problem(&node, "stream_lost_events");
     assert!(status["troubles"].to_string().contains("verify --repair"), "{status}");
-    DoctorReport::run(&node).assert_finding("published events", "warn", "sequence 5", "verify --repair");
+    DoctorReport::run(&node).assert_finding("published events", "fail", "sequence 5", "verify --repair");
 
     node.cli(&["verify", "--repair"]).expect("run command");
     await_status(&node, "no problem", s(60), |status| problems(status).is_empty());

@@ -148,7 +148,7 @@ fn nearly_full_disk_is_reported() {
         DoctorReport::run(&node)
     };
     with_used_mib(0).assert_finding("disk", "ok", " free, the database uses ", "");
-    with_used_mib(92).assert_finding("disk", "warn", " free, the database uses ", "or shorten retention.published");
+    with_used_mib(92).assert_finding("disk", "fail", " free, the database uses ", "or shorten retention.published");
     with_used_mib(96).assert_finding("disk", "fail", " free, the database uses ", "free up space on the disk of ");
     // A clean shutdown removes these files.
     ["-wal", "-shm"].iter().for_each(|suffix| drop(std::fs::remove_file(node.dir().join(format!("app.db{suffix}")))));

@@ -9,7 +9,6 @@ use crate::status::document::{DurableStatus, Status, TenantProblem, TenantsStatu
 use crate::telemetry::shared_status::{
     CaptureLog, ConsumerState, ConsumerStatus, DaemonState, LastReload, RelayRole, WebhookState,
 };
-use outboxd_admin::maintenance::check::Level;
 use outboxd_capture::external::admin::report::TableVerification;
 use outboxd_tenants::types::Condition;
 
@@ -180,10 +179,7 @@ fn find_in_daemon<'a>(status: &'a Status, found: &mut Found<'a>) {
     }
     for disk in database.disks().into_iter().filter(|disk| disk.sizes().is_disk_low()) {
         let Some(free) = disk.sizes().disk_free_bytes else { continue };
-        // Only `doctor` distinguishes a full disk from one that is nearly full.
-        let usual = DiskLow.policy().doctor;
-        let check = if disk.sizes().is_disk_full() { Check { level: Level::Fail, ..usual } } else { usual };
-        found.add_with_check(DiskLow, check, move || disks::low(disk, free));
+        found.add(DiskLow, move || disks::low(disk, free));
     }
     found.add_if(SourceTaken, present(&database.problems.source_taken), outbox::source_taken);
     found.add_if(PathMissing, present(&database.problems.path_missing), database::path_missing);

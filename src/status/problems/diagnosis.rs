@@ -38,13 +38,13 @@ impl Diagnosis {
     pub(crate) fn of_tenant(tenant: &TenantSummary) -> Option<Self> {
         use TenantProblem::*;
         let kind = tenant.kind.unwrap_or(ProblemKind::Unknown);
-        let (check, level) = match tenant.problem? {
-            Unusable | Duplicate | Stalled => ("relay", Level::Fail),
-            Locked | Rejected | Warning | Late | Paused | Unknown => ("relay", Level::Warn),
-            Incomplete => (kind.policy().doctor.name, Level::Warn),
+        let check = match tenant.problem? {
+            Incomplete => kind.policy().doctor.name,
             // The check of the file finds them.
             FailedEvents => return None,
+            _ => "relay",
         };
+        let level = kind.policy().finding_level();
         let finding = Finding { check, level, detail: tenant.reason.clone(), fix: see_status() };
         Some(Self { kind, finding, webhook: None, is_probed: kind.policy().doctor.is_probed })
     }
@@ -55,7 +55,8 @@ impl Diagnosis {
     }
 
     fn of_problem(problem: &Problem<'_>) -> Self {
-        let Check { name: check, level, is_probed } = problem.check;
+        let Check { name: check, is_probed } = problem.check;
+        let level = problem.kind().policy().finding_level();
         let description = problem.describe();
         let (detail, fix) = description.doctor.unwrap_or((description.headline, description.detail));
         let finding = Finding { check, level, detail, fix };
@@ -63,7 +64,8 @@ impl Diagnosis {
     }
 
     fn of_trouble(kind: ProblemKind, trouble: &StatusProblem) -> Self {
-        let Check { name: check, level, is_probed } = kind.policy().doctor;
+        let Check { name: check, is_probed } = kind.policy().doctor;
+        let level = kind.policy().finding_level();
         let is_unknown_failure = kind == ProblemKind::Unknown && trouble.level == ProblemLevel::Fail;
         let level = if is_unknown_failure { Level::Fail } else { level };
         let detail = format!("{}: {}", trouble.text, trouble.detail);
@@ -77,10 +79,11 @@ fn see_status() -> String {
 
 /// Adds problems to the findings of `doctor`'s own checks. A check that one of them concerns no longer passes.
 pub(crate) fn merge(findings: &mut Vec<Finding>, problems: impl IntoIterator<Item = Diagnosis>) {
-    let failing: Vec<&str> = findings.iter().filter(|own| own.level != Level::Ok).map(|own| own.check).collect();
+    let probes = Vec::from_iter(findings.iter().map(|own| (own.check, own.level)));
     for Diagnosis { kind, finding, webhook, is_probed } in problems {
         let check = kind.policy().doctor;
-        if is_probed && failing.contains(&check.name) {
+        let is_found = probes.iter().any(|(name, level)| *name == check.name && *level >= finding.level);
+        if is_probed && is_found {
             continue;
         }
         let contradicts = |own: &Finding| own.check == check.name && own.level == Level::Ok && webhook.is_none();

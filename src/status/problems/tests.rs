@@ -68,15 +68,14 @@ fn a_small_partition_is_low_only_when_it_is_nearly_full() {
 }
 
 #[test]
-fn doctor_fails_for_a_full_disk_and_warns_of_a_nearly_full_one() {
+fn doctor_fails_for_a_nearly_full_disk() {
     let levels = |free: u64| {
         let sizes = FileSizes { disk_free_bytes: Some(free), disk_bytes: Some(1024 * GIB), ..FileSizes::default() };
         let status = Status::stopped(&DatabaseStats { sizes, ..DatabaseStats::default() }, "");
         Vec::from_iter(Diagnosis::of_status(&status).iter().map(|found| found.finding.level))
     };
     assert_eq!(levels(10 * GIB), []);
-    assert_eq!(levels(500 << 20), [Level::Warn]);
-    assert_eq!(levels(10 << 20), [Level::Fail]);
+    assert_eq!(levels(500 << 20), [Level::Fail]);
 }
 
 /// Returns a healthy leader that captures a file whose disk has a mebibyte left.

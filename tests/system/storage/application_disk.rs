@@ -26,7 +26,7 @@ fn every_view_reports_the_disk_and_names_the_file() {
     let low = Vec::from_iter(troubles.iter().filter(|trouble| trouble["kind"] == "disk_low"));
     assert!(matches!(low[..], [only] if only["text"] == "The application's disk is nearly full"), "{troubles:?}");
     assert!(low[0]["detail"].to_string().contains("disk/app.db ("), "{low:?}");
-    DoctorReport::run(&node).assert_finding("disk", "warn", "disk/app.db (", "free up space");
+    DoctorReport::run(&node).assert_finding("disk", "fail", "disk/app.db (", "free up space");
     let (_, metrics) = http_get(&node.http_address().expect("an address"), "/metrics");
     assert!(metrics.contains("outboxd_application_disk_bytes 8388608"), "{metrics}");
     eventually("the warning", TIMEOUT, || match node.log() {

@@ -445,13 +445,6 @@ impl FileSizes {
         self.disk_free_bytes
             .is_some_and(|free| free < LOW_BYTES && self.disk_bytes.is_none_or(|total| free < total / 10))
     }
-
-    /// Returns whether less than 64 MiB and less than 5% of the disk are free.
-    pub fn is_disk_full(&self) -> bool {
-        const FULL_BYTES: u64 = 64 << 20;
-        self.disk_free_bytes
-            .is_some_and(|free| free < FULL_BYTES && self.disk_bytes.is_none_or(|total| free < total / 20))
-    }
 }
 
 /// Returns the sizes of the database and its WAL, and the free disk space.

@@ -277,7 +277,10 @@ fn every_problem_of_the_status_is_in_doctor_and_the_metric() {
             found.retain(|found| found.kind == kind);
             let is_of_one_webhook = found.iter().any(|found| found.webhook.is_some());
             merge(&mut findings, found);
-            assert!(findings.iter().any(|finding| finding.level >= policy.doctor.level), "{kind:?}: {findings:?}");
+            assert!(
+                findings.iter().any(|finding| serde_json::json!(finding.level) == serde_json::json!(trouble.level)),
+                "{kind:?}: {findings:?}"
+            );
             assert!(is_of_one_webhook || findings.iter().all(|finding| finding.level != Level::Ok), "{findings:?}");
 
             let level = if trouble.level == ProblemLevel::Fail { "fail" } else { "warn" };
@@ -321,19 +324,22 @@ fn probe_that_has_failed_is_not_repeated() {
     let mut findings = own.clone();
     merge(&mut findings, Diagnosis::of_status(&status));
     assert_eq!(findings, own);
+
+    let mut findings = vec![Finding::warn("nats", "the stream has one replica", "")];
+    merge(&mut findings, Diagnosis::of_status(&status));
+    assert_eq!(findings[1].level, Level::Fail, "a milder finding does not hide the problem");
 }
 
 #[test]
-fn troubleshooting_page_lists_every_kind_with_its_levels() {
+fn troubleshooting_page_lists_every_kind_with_its_level() {
     let page = include_str!("../../../../docs/troubleshooting.md");
     let section = page.split("\n## ").find(|section| section.starts_with("Problems\n")).unwrap();
     let rows = section.lines().filter(|line| line.starts_with("| `"));
-    let documented: BTreeSet<String> = rows.map(|row| row.split('|').skip(1).take(3).collect()).collect();
+    let documented: BTreeSet<String> = rows.map(|row| row.split('|').skip(1).take(2).collect()).collect();
     let row = |kind: &ProblemKind| {
         let policy = kind.policy();
-        let name = |level: serde_json::Value| level.as_str().unwrap_or("-").to_owned();
-        let [status, doctor] = [serde_json::json!(policy.status), serde_json::json!(policy.doctor.level)].map(name);
-        format!(" `{}`  {status}  {doctor} ", policy.name)
+        let level = serde_json::json!(policy.status);
+        format!(" `{}`  {} ", policy.name, level.as_str().unwrap_or("warn, only in `doctor`"))
     };
     assert_eq!(documented, ProblemKind::ALL.iter().map(row).collect());
 }
