@@ -54,6 +54,7 @@
 
 mod library;
 mod platform;
+mod status;
 mod tls;
 
 pub use library::{Builder, Daemon, Error, Inbound, Status, init};
@@ -87,7 +88,5 @@ pub mod ports;
 pub mod relay;
 #[doc(hidden)]
 pub mod signals;
-#[doc(hidden)]
-pub mod status;
 #[doc(hidden)]
 pub mod telemetry;

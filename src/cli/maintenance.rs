@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 
 use crate::cli::context::{self, Context};
 use crate::cli::tenants::Scope;
-use crate::cli::{CliError, Exit, render, status};
+use crate::cli::{CliError, Exit, render};
+use crate::status::files;
 use outboxd_admin::maintenance::lock::{self, DirectoryLock, ExclusiveLock};
 use outboxd_admin::maintenance::session::{Maintenance, Observer};
 use outboxd_capture::external::admin::read_only;
@@ -41,7 +42,7 @@ pub(super) struct MaintenanceArgs {
 
 /// Rejects a command that would open the database during maintenance.
 pub(super) fn reject_during_maintenance(context: Context) -> Result<Context, CliError> {
-    status::check_maintenance(&context)?;
+    files::check_maintenance(context.config())?;
     Ok(context)
 }
 

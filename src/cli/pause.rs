@@ -111,7 +111,7 @@ fn pause_tenants(tenants: &TenantSet, args: &PauseArgs) -> Result<Exit, CliError
         }
     }
     let mut out = Output::default();
-    let earliest_end = files.iter().map(|(_, paused)| &paused.paused_until).min_by_key(|end| end.millis());
+    let earliest_end = files.iter().map(|(_, paused)| &paused.paused_until).min_by_key(|end| end.sort_key());
     if !args.json.json
         && let Some(end) = earliest_end
     {

@@ -5,11 +5,9 @@ mod copy;
 mod webhooks;
 
 use std::io::IsTerminal;
-use std::path::Path;
 use std::time::Duration;
 
-use rusqlite::Connection;
-use serde_json::Value;
+use serde_json::json;
 
 use crate::cli::context::{self, Context};
 use crate::cli::render::{self, bytes, duration, escape_control};
@@ -20,21 +18,12 @@ use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use crate::control::starting::STARTING;
 use crate::status::document::{DurableStatus, Status};
-use crate::status::orphaned_wals;
-use crate::status::problems::{self, ProblemLevel, ProblemTopic, StatusProblem};
-use crate::status::stats;
+use crate::status::files::{self, Basis, FileReader, Published, Silence};
+use crate::status::problems::{ProblemLevel, ProblemTopic, StatusProblem};
 use crate::telemetry::humanize::count;
-use crate::telemetry::shared_status::{CaptureLog, ConsumerStatus, DaemonState, ListenerStatus};
-use outboxd_admin::maintenance::{lock, session};
-use outboxd_admin::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
-use outboxd_capture::Captures;
-use outboxd_capture::external::admin::report::describe_failure;
-use outboxd_capture::external::emit::report::EmitBacklog;
-use outboxd_capture::inline::health;
+use crate::telemetry::shared_status::{ConsumerStatus, DaemonState, ListenerStatus};
+use outboxd_admin::reports::statistics::{DurableCounts, InboxCounts, OutboxCounts};
 use outboxd_inbox::store::replay::ReplayStatus;
-use outboxd_setup::direct;
-use outboxd_store::sqlite::error::StoreError;
-use outboxd_store::sqlite::separate_wal;
 use outboxd_store::suggest;
 
 /// The refresh interval of `--watch`.
@@ -43,14 +32,14 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// Prints the status once or, with `watch`, repeatedly until interrupted. The exit code is 0 in every state.
 pub(crate) fn status(context: &Context, json: bool, watch: bool) -> Result<Exit, CliError> {
     loop {
-        let (status, raw) = read(context)?;
+        let status = read(context)?;
         if watch && !json && std::io::stdout().is_terminal() {
             // Move the cursor home and clear the screen.
             render::text("\u{1b}[H\u{1b}[J")?;
         }
         let exit = match (json, watch) {
-            (true, false) => render::json(&raw)?,
-            (true, true) => render::text(&format!("{raw}\n"))?,
+            (true, false) => render::json(&json!(status))?,
+            (true, true) => render::text(&format!("{}\n", json!(status)))?,
             (false, _) => render::text(&text(&status))?,
         };
         if !watch {
@@ -74,129 +63,48 @@ pub(crate) fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
         }
     };
     let why = health.stuck.first().unwrap_or(&health.doing);
-    let line = if json { serde_json::json!(health).to_string() } else { escape_control(why) };
+    let line = if json { json!(health).to_string() } else { escape_control(why) };
     render::with_exit(render::text(&format!("{line}\n")), if health.alive { Exit::Ok } else { Exit::Unavailable })
 }
 
-/// Returns the status together with its raw JSON, which may have more fields if the daemon is a different version.
-pub(crate) fn read(context: &Context) -> Result<(Status, Value), CliError> {
+/// Returns the daemon's status, or that of the files if no daemon gives one.
+pub(crate) fn read(context: &Context) -> Result<Status, CliError> {
     let (state, why) = match context.send(&context.status_request()) {
         RequestOutcome::Replied(reply) if reply.error.is_some() && context.config().tenant.is_some() => {
             (DaemonState::Running, "the daemon has not found this file yet".to_owned())
         }
-        RequestOutcome::Replied(reply) => {
-            let raw: Value = context::parse_reply(reply)?;
-            let status = serde_json::from_value(raw.clone())
-                .map_err(|e| CliError::internal(format!("cannot parse the daemon's status: {e}")))?;
-            return Ok((status, raw));
-        }
+        RequestOutcome::Replied(reply) => return context::parse_reply(reply),
         RequestOutcome::NoDaemon if context.is_daemon_starting() => (DaemonState::Starting, STARTING.to_owned()),
-        RequestOutcome::NoDaemon => (DaemonState::Stopped, "no daemon is running".to_owned()),
+        RequestOutcome::NoDaemon => return of_files(context, Silence::default()),
         RequestOutcome::Forbidden(fault) => (DaemonState::Running, fault.what),
         RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => (DaemonState::Halted, fault.what),
     };
-    let (mut status, origin) = match read_files(context) {
-        // The daemon may be about to create the file, or may be waiting for the same lock.
-        Err(_) if state == DaemonState::Starting => {
-            (stopped(context, &DatabaseStats::default()), "statistics are unavailable".into())
-        }
-        read => read?,
-    };
-    // A maintenance says more about the daemon than the lack of a reply does.
-    if status.state != DaemonState::Maintenance {
-        status.state = state;
-    }
-    status.doing = format!("{why}; {origin}");
-    let raw = serde_json::json!(status);
-    Ok((status, raw))
+    of_files(context, Silence { state, why })
 }
 
-/// Returns the status without the help of a daemon, and where its statistics come from.
-fn read_files(context: &Context) -> Result<(Status, String), CliError> {
+fn of_files(context: &Context, silence: Silence) -> Result<Status, CliError> {
     let config = context.config();
-    if let Err(maintenance) = check_maintenance(context) {
-        // Opening the database could get in the way of the migration.
-        let mut status = Status { state: DaemonState::Maintenance, ..stopped(context, &DatabaseStats::default()) };
-        status.troubles = problems::list(&status);
-        return Ok((status, format!("statistics are unavailable: {maintenance}")));
+    // The daemon may be about to create the file, or may be waiting for the same lock.
+    let may_be_unreadable = silence.state == DaemonState::Starting;
+    let reader = file_reader(context, silence);
+    if let Err(maintenance) = files::check_maintenance(config) {
+        return Ok(Status::new(&reader.during_maintenance(maintenance).snapshot()));
     }
     if config.tenant_pattern().is_some() {
-        return Ok((of_tenants(&TenantSet::list(context)?), "statistics are read from the tenants' files".into()));
+        let all = TenantSet::list(context)?;
+        let table = tenants::status::read_table(&all);
+        return Ok(reader.of_tenants(&table, all.pattern()).view_of_tenants(&table, Status::new));
     }
-    if let Err(error) = separate_wal::diagnose(context.database()) {
-        let mut status = stopped(context, &DatabaseStats::default());
-        status.database.problems.unwritable = error.to_string();
-        status.troubles = problems::list(&status);
-        return Ok((status, "statistics are unavailable".into()));
-    }
-    let mut stats = stats::from_file(context.database(), context::now())?;
-    stats.orphaned_wals = orphaned_wals::list(context.database(), stats.application.as_deref());
-    let mut status = of_file(context, &stats);
-    status.capture.set_log(direct::read(context.database(), unread_log).unwrap_or_default());
-    // Captures that cannot be read are left to `doctor`, and those that are only out of date to the next daemon.
-    let mut captures =
-        direct::read(context.database(), |conn| health::check(conn, config.capture.restore)).unwrap_or_default();
-    captures.drifted.retain(|_| !config.capture.restore);
-    if !status.database.is_maintenance_unfinished {
-        status.database.problems.describe_captures(&captures, &[]);
-        status.troubles = problems::list(&status);
-    }
-    let status = match &config.tenant {
-        Some(name) => tenants::status::complete(status, name, stats),
-        None => status,
-    };
-    Ok((status, "statistics are read from the database".into()))
-}
-
-/// Counts the changes that wait in the application's file of the external setup, or says why it cannot be read.
-fn unread_log(outbox: &Connection) -> Result<Option<CaptureLog>, StoreError> {
-    let Captures::External(report) = Captures::read(outbox)? else { return Ok(None) };
-    if let Err(error) = report.ensure_single_wal() {
-        return Ok(Some(CaptureLog { problem: error.to_string(), ..CaptureLog::default() }));
-    }
-    let log = report.read_application(|snapshot| {
-        let Some(unread) = report.unread(snapshot)? else { return Ok(None) };
-        let custom = if report.is_read_only() { EmitBacklog::default() } else { EmitBacklog::read(outbox, snapshot)? };
-        let unread = unread.max(custom.unread);
-        Ok(Some(CaptureLog { unread, custom_rows: custom.rows, ..report.unattended(snapshot)?.into() }))
-    });
-    match log {
-        // A lock passes, and the daemon's user may have the access that this user lacks.
-        Err(StoreError::Busy(_) | StoreError::NoAccess { .. }) => Ok(None),
-        Err(error) => {
-            let problem = describe_failure(&error, report.application_path());
-            Ok(Some(CaptureLog { problem, ..CaptureLog::default() }))
-        }
-        log => log,
+    let file = reader.read(Published::Count);
+    match (&file.basis, &config.tenant) {
+        (Basis::Failed(error), _) if !may_be_unreadable => Err(error.clone().into()),
+        (Basis::Database, Some(name)) => Ok(file.as_only_tenant(name).view_of_file(name, file.snapshot(), Status::new)),
+        _ => Ok(Status::new(&file.snapshot())),
     }
 }
 
-/// Checks that no maintenance is running on the file, or on all tenants.
-pub(super) fn check_maintenance(context: &Context) -> Result<(), StoreError> {
-    lock::check(context.database())?;
-    outboxd_tenants::check_maintenance(context.config().configured_path())
-}
-
-/// Returns the status of a file that has no daemon and no running maintenance.
-pub(super) fn of_file(context: &Context, stats: &DatabaseStats) -> Status {
-    let mut status = stopped(context, stats);
-    status.database.is_maintenance_unfinished = session::is_unfinished(context.database());
-    status.troubles = problems::list(&status);
-    status
-}
-
-/// Reads the status of all tenants from their files.
-pub(super) fn of_tenants(all: &TenantSet) -> Status {
-    let table = tenants::status::read_table(all);
-    let now = context::now();
-    let mut totals = table.totals(all.pattern(), now);
-    totals.orphaned_wals = orphaned_wals::list(Path::new(&*totals.path), None);
-    stopped(all.context(), &totals).with_tenants(table.status(now))
-}
-
-fn stopped(context: &Context, stats: &DatabaseStats) -> Status {
-    let config = context.config();
-    Status::stopped_with_config(stats, &config.http.listen, context.broker_setting().is_on(), webhooks::urls(config))
+pub(super) fn file_reader(context: &Context, silence: Silence) -> FileReader<'_> {
+    FileReader { config: context.config(), has_broker: context.broker_setting().is_on(), silence, now: context::now() }
 }
 
 /// Renders the status as text.
@@ -276,7 +184,7 @@ pub(crate) fn text(status: &Status) -> String {
         if inbox.durables.len() > 1 || !consumer.trouble.is_empty() || consumer.to_post > 0 {
             let DurableCounts { durable, settled_seq, inbox: InboxCounts { processed, dead, .. }, .. } = counts;
             let summary = format!("{durable}: {processed} processed, {dead} dead, acknowledged up to {settled_seq}");
-            let waiting = count_if_nonzero(inbox.waiting_events_of(consumer), "waiting");
+            let waiting = count_if_nonzero(consumer.waiting_events(&inbox.waiting), "waiting");
             let to_post = count_if_nonzero(consumer.to_post, "queued for HTTP delivery");
             // The database keeps the position of a durable that has been replaced, but no consumer runs for it.
             let is_unused = status.pid.is_some() && *consumer == ConsumerStatus::default();
@@ -464,7 +372,7 @@ mod tests {
         stats.counts.outbox = OutboxCounts { pending: 12, oldest_pending_age_seconds: 0.25, ..Default::default() };
         stats.counts.leased = 24;
         stats.sizes.bytes = 1_572_864;
-        let text = text(&Status::running(&live, &stats, vec![], 1_800_000_200_000));
+        let text = text(&Status::running(&live, &stats, 1_800_000_200_000));
         let expected = [
             "running for 3m 20s (since 2027-01-15T08:00:00.000Z, pid ",
             "nats       connected, nats-server 2.15.1, 0 reconnects",
@@ -485,7 +393,7 @@ mod tests {
         let mut live = LiveStatus::healthy_leader();
         live.database.publish_mode = Some(PublishMode::BatchPerAggregate);
         live.database.rate_limit = Some("at most 20 events per second".into());
-        let json = serde_json::json!(Status::running(&live, &DatabaseStats::default(), vec![], 0));
+        let json = serde_json::json!(Status::running(&live, &DatabaseStats::default(), 0));
         assert_eq!(json["relay"]["path"], "pipelined + atomic runs, at most 20 events per second");
         let text = text(&serde_json::from_value(json).unwrap());
         assert!(text.contains("0.0 events/s, at most 20 events per second\n"), "{text}");
@@ -496,7 +404,7 @@ mod tests {
         let mut live = LiveStatus::healthy_leader();
         live.database.relay_role = RelayRole::Standby;
         let stats = DatabaseStats { path: "app.db".into(), ..DatabaseStats::default() };
-        let mut status = Status::running(&live, &stats, vec![], 0);
+        let mut status = Status::running(&live, &stats, 0);
         let activity = "connected to NATS; standing by while another daemon publishes from this database";
         assert_eq!(status.doing, format!("running; {activity}"));
         assert!(headline(&status).ends_with(&format!(")\n  {activity}")), "{}", headline(&status));
@@ -514,7 +422,7 @@ mod tests {
         let mut stats = DatabaseStats::default();
         let counts = |name: &str| DurableCounts { durable: name.into(), ..DurableCounts::default() };
         stats.counts.durables = vec![counts("new"), counts("old")];
-        let text = text(&Status::running(&live, &stats, vec![], 0));
+        let text = text(&Status::running(&live, &stats, 0));
         assert!(text.contains("new: 0 processed, 0 dead, acknowledged up to 0\n"), "{text}");
         assert!(text.contains("old: 0 processed, 0 dead, acknowledged up to 0, not in use\n"), "{text}");
     }
@@ -526,11 +434,11 @@ mod tests {
         live.process.started_at = 1_000;
         live.process.nats.connected = false;
         live.process.nats.reason = "connection refused".into();
-        live.process.nats.since = Some(outboxd_event::time::rfc3339(1_800_000_000_000));
+        live.process.nats_since = Some(1_800_000_000_000);
         let mut stats = DatabaseStats::default();
         stats.counts.outbox.failed = 1;
         stats.counts.paused_until = Some(1_800_000_060_000);
-        let text = text(&Status::running(&live, &stats, vec![], 1_800_000_000_000));
+        let text = text(&Status::running(&live, &stats, 1_800_000_000_000));
         let first: Vec<&str> = text.lines().take(4).collect();
         assert!(first[0].contains(" paused, started ") && first[0].contains(" ago (since "), "{text}");
         assert!(first[1].starts_with("  !! NATS is unreachable: Since 2027-01-15T08:00:00.000Z. "), "{text}");

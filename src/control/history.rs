@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::control::Services;
 use crate::database::current_store::CurrentStore;
 use crate::limits;
-use crate::status::document::startup;
+use crate::status::startup;
 use crate::telemetry::metrics::{LatencyCounts, Totals};
 use crate::telemetry::recent_log;
 use outboxd_admin::reports::statistics::{self, WebhookCounts};

@@ -32,19 +32,20 @@ use crate::exit::Exit;
 use crate::limits;
 use crate::ports::{Clock, StreamEraser};
 use crate::status::document::Status;
+use crate::status::snapshot::{Origin, Scope, Snapshot};
 use crate::status::stats::{ReadCheck, StatsReader};
-use crate::status::{orphaned_wals, problems};
+use crate::status::{activity, orphaned_wals, problems};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::recent_log;
 use crate::telemetry::request_log::{LoggedRequest, RequestFilter};
-use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus, SharedStatus};
+use crate::telemetry::shared_status::{LiveStatus, SharedDatabaseStatus, SharedProcessStatus, SharedStatus};
 use operate::Outcome;
 use outboxd_admin::reports::statistics::DatabaseStats;
 use outboxd_capture::inline::sidecar;
 use outboxd_event::Millis;
 use outboxd_inbox::handlers::inboxes::Inboxes;
 use outboxd_store::outbox::pause;
-use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::suggestion::spelling::did_you_mean;
 use protocol::Request;
 
@@ -169,25 +170,60 @@ impl Services {
 
     /// Returns the current status of the daemon.
     pub(crate) async fn status(&self) -> Result<Status, StoreError> {
-        let stats = match self.stats_for_status().await {
-            // The statistics of a corrupt database are meaningless, but a halted daemon must still report its state.
-            Err(error) if error.is_corruption() => DatabaseStats::default(),
-            read => read?,
-        };
-        Ok(self.status_with(&stats))
+        let stats = self.stats_unless_corrupt().await?;
+        Ok(self.view(Ok(&stats), Status::new))
     }
 
-    /// Returns a status for when the database cannot be read, with the in-memory state and `error` but no statistics.
-    pub(crate) fn status_without_stats(&self, error: &StoreError) -> Status {
-        let why = chain(error);
-        let status = self.status_with(&DatabaseStats::default());
-        Status { doing: format!("{}; statistics are unavailable: {why}", status.doing), last_error: why, ..status }
+    /// Reads the statistics. Those of a corrupt database are meaningless, but a halted daemon must still report its state.
+    pub(crate) async fn stats_unless_corrupt(&self) -> Result<DatabaseStats, StoreError> {
+        match self.stats_for_status().await {
+            Err(error) if error.is_corruption() => Ok(DatabaseStats::default()),
+            read => read,
+        }
+    }
+
+    /// Builds a view of the daemon, which has only the state in its memory if `stats` is an error.
+    pub(crate) fn view<T>(&self, stats: Result<&DatabaseStats, &StoreError>, view: fn(&Snapshot<'_>) -> T) -> T {
+        self.with_snapshot(&self.shared_status().snapshot(), stats, view)
+    }
+
+    /// Returns the metrics in the exposition format.
+    pub(crate) fn scrape(&self, stats: Option<&DatabaseStats>) -> String {
+        let now = self.clock.now();
+        let shared_status = self.shared_status();
+        let live = shared_status.snapshot();
+        let of_tenants = self.tenants.as_ref().map(|tenants| tenants.table.count_problems(now)).unwrap_or_default();
+        let gauges = |snapshot: &Snapshot<'_>| problems::gauges(snapshot, &of_tenants);
+        let gauges = self.with_snapshot(&live, Ok(stats.unwrap_or(&DatabaseStats::default())), gauges);
+        self.metrics.set_problems(&gauges);
+        self.metrics.render_live(&live, shared_status.loop_statuses(), stats, now)
+    }
+
+    fn with_snapshot<T>(
+        &self,
+        live: &LiveStatus,
+        stats: Result<&DatabaseStats, &StoreError>,
+        view: impl FnOnce(&Snapshot<'_>) -> T,
+    ) -> T {
+        let now = self.clock.now();
+        let unread = DatabaseStats::default();
+        let tenants = self.tenants.as_ref().map(|tenants| tenants.table.status(now));
+        view(&Snapshot {
+            now,
+            origin: Origin::Daemon(live),
+            stats: stats.unwrap_or(&unread),
+            stats_error: stats.err(),
+            rates: self.database.rates.per_second(tokio::time::Instant::now(), self.metrics.totals()),
+            stuck: &self.shared_status().stuck_loops(),
+            scope: tenants.as_ref().map_or(Scope::Database, Scope::AllTenants),
+        })
     }
 
     /// Returns the liveness reported by `/livez` and `status --check`.
     pub(crate) fn health(&self) -> Health {
-        let stuck = self.stuck_loops();
-        Health { alive: stuck.is_empty(), doing: self.shared_status().snapshot().summary(), stuck }
+        let status = self.shared_status();
+        let stuck = Vec::from_iter(status.stuck_loops().iter().map(ToString::to_string));
+        Health { alive: stuck.is_empty(), doing: activity::summary(&status.snapshot()), stuck }
     }
 
     /// Returns a webhook's latest requests, newest first.
@@ -217,31 +253,6 @@ impl Services {
                 webhook.last_error = None;
             }
         });
-    }
-
-    /// Returns the series of `outboxd_problems` for the status that these statistics give.
-    pub(crate) fn problem_gauges(&self, stats: &DatabaseStats) -> Vec<problems::Gauge> {
-        let now = self.clock.now();
-        let status = Status::running(&self.shared_status().snapshot(), stats, self.stuck_loops(), now);
-        match self.tenants.as_ref().map(|tenants| &tenants.table) {
-            Some(table) => {
-                problems::gauges(&status.with_tenants(table.status(now)).troubles, &table.count_problems(now))
-            }
-            None => problems::gauges(&status.troubles, &Default::default()),
-        }
-    }
-
-    fn stuck_loops(&self) -> Vec<String> {
-        self.shared_status().stuck_loops().iter().map(ToString::to_string).collect()
-    }
-
-    fn status_with(&self, stats: &DatabaseStats) -> Status {
-        let mut status = Status::running(&self.shared_status().snapshot(), stats, self.stuck_loops(), self.clock.now());
-        status.rates = self.database.rates.per_second(tokio::time::Instant::now(), self.metrics.totals());
-        match &self.tenants {
-            Some(tenants) => status.with_tenants(tenants.table.status(self.clock.now())),
-            None => status,
-        }
     }
 
     /// Builds the transaction for a request. It fails without writing if it starts after `expires_at`.

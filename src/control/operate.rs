@@ -87,6 +87,7 @@ pub(crate) fn execute(
     Ok(match request {
         Request::Status
         | Request::TenantStatus { .. }
+        | Request::Diagnose { .. }
         | Request::Tenants { .. }
         | Request::Health
         | Request::Reload

@@ -65,6 +65,10 @@ pub(crate) enum Request {
     TenantStatus {
         name: String,
     },
+    /// Returns the status of the database or of one tenant, with its problems in the words of `doctor`.
+    Diagnose {
+        tenant: Option<String>,
+    },
     /// Lists the tenants whose name contains `search`, worst first. At most 500 are returned at a time.
     Tenants {
         search: String,
@@ -257,9 +261,11 @@ impl Request {
         match self {
             // A liveness probe has its own timeout, and the command must report the reason before that expires.
             Request::Health => Duration::from_secs(3),
-            Request::Status | Request::TenantStatus { .. } | Request::Tenants { .. } | Request::Dashboard => {
-                Duration::from_secs(10)
-            }
+            Request::Status
+            | Request::TenantStatus { .. }
+            | Request::Diagnose { .. }
+            | Request::Tenants { .. }
+            | Request::Dashboard => Duration::from_secs(10),
             Request::WebhookLog { .. } | Request::ForgetResponses => Duration::from_secs(10),
             Request::Reload => Duration::from_secs(60),
             // The webhook's own timeout normally ends the request first.

@@ -22,6 +22,9 @@ use crate::control::webhook_test::{self, TestEvent, TestOutcome, WebhookTester};
 use crate::control::{ControlMsg, Services};
 use crate::exit::Exit;
 use crate::limits;
+use crate::status::document::Status;
+use crate::status::problems::Diagnosed;
+use crate::status::snapshot::Snapshot;
 use outboxd_event::{Millis, PendingEvent};
 use outboxd_store::outbox::rows;
 use outboxd_store::sqlite::error::StoreError;
@@ -132,11 +135,9 @@ impl ControlHandler {
     async fn answer(&self, uid: u32, envelope: RequestEnvelope) -> Reply {
         let actor = socket::actor(uid, envelope.sudo_user.as_deref());
         match &envelope.request {
-            Request::Status => {
-                let status = self.services.status().await;
-                Reply::ok(status.unwrap_or_else(|error| self.services.status_without_stats(&error)))
-            }
-            Request::TenantStatus { name } => reply(self.services.tenant_status(name)),
+            Request::Status => self.view(None, Status::new).await,
+            Request::TenantStatus { name } => self.view(Some(name), Status::new).await,
+            Request::Diagnose { tenant } => self.view(tenant.as_deref(), Diagnosed::new).await,
             Request::Tenants { search, offset, limit } => {
                 let limit = (*limit).min(limits::HTTP_LIST_ROWS as usize);
                 let now = self.services.clock.now();
@@ -160,6 +161,15 @@ impl ControlHandler {
             )),
             request => self.execute(request, actor, envelope.expires_at).await,
         }
+    }
+
+    /// Replies with a view of the database or of one tenant, also if the database cannot be read.
+    async fn view<T: serde::Serialize>(&self, tenant: Option<&str>, view: fn(&Snapshot<'_>) -> T) -> Reply {
+        if let Some(name) = tenant {
+            return reply(self.services.view_of_tenant(name, view));
+        }
+        let stats = self.services.stats_unless_corrupt().await;
+        Reply::ok(self.services.view(stats.as_ref(), view))
     }
 
     async fn reload(&self) -> Reply {

@@ -10,7 +10,7 @@ use crate::control::{DatabaseServices, Services};
 use crate::database::current_store::CurrentStore;
 use crate::database::writer::Writer;
 use crate::ports::Clock;
-use crate::status::document::Status;
+use crate::status::snapshot::Snapshot;
 use crate::status::tenants::TenantTable;
 use crate::telemetry::shared_status::{LiveStatus, SharedDatabaseStatus};
 use outboxd_store::sqlite::error::StoreError;
@@ -72,14 +72,14 @@ impl Services {
         self.tenants.as_ref().ok_or_else(|| StoreError::NotFound(why.into()))
     }
 
-    /// Returns the status of one tenant, as of the last time that its file was read.
+    /// Builds a view of one tenant, as of the last time that its file was read.
     ///
     /// # Errors
     /// Returns [`StoreError::NotFound`] if there is no such tenant.
-    pub(crate) fn tenant_status(&self, name: &str) -> Result<Status, StoreError> {
+    pub(crate) fn view_of_tenant<T>(&self, name: &str, view: fn(&Snapshot<'_>) -> T) -> Result<T, StoreError> {
         let TenantServices { pattern, table, .. } = self.require_tenants()?;
         let daemon = LiveStatus { process: self.process_status.snapshot(), database: self.database.status.snapshot() };
-        table.status_of(name, pattern, daemon, self.clock.now()).ok_or_else(|| unknown_tenant(name, pattern))
+        table.view_of_tenant(name, pattern, daemon, self.clock.now(), view).ok_or_else(|| unknown_tenant(name, pattern))
     }
 }
 

@@ -135,7 +135,7 @@ fn daemon_blocked_reason(status: &LiveStatus) -> Option<&'static str> {
         _ => match status.database.relay_role {
             RelayRole::Standby => "for another daemon, which is the leader for this database",
             RelayRole::Off => "because the relay is disabled in this daemon",
-            _ if !status.database.problems.unwritable.is_empty() => "because the database is not writable",
+            _ if status.database.problems.unwritable.is_some() => "because the database is not writable",
             _ => return None,
         },
     })

@@ -232,13 +232,12 @@ impl TwinWatch {
     }
 
     fn report_twin(&self, why: Option<String>) {
-        let why = why.unwrap_or_default();
         let status = &self.context.shared_status;
         let previous = status.update(|status| std::mem::replace(&mut status.problems.source_taken, why.clone()));
-        match (previous.is_empty(), why.is_empty()) {
-            (true, false) => tracing::error!("nothing is published or applied: {why}; {}", source_taken_fix()),
-            (false, true) => tracing::info!("continuing as the only database of this source"),
-            (true, true) | (false, false) => {}
+        match (previous, why) {
+            (None, Some(why)) => tracing::error!("nothing is published or applied: {why}; {}", source_taken_fix()),
+            (Some(_), None) => tracing::info!("continuing as the only database of this source"),
+            (None, None) | (Some(_), Some(_)) => {}
         }
     }
 

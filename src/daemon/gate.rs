@@ -187,8 +187,8 @@ impl GatedBroker {
                 GateEffect::EndStep => order(Order::EndStep),
                 GateEffect::WakeAt(at) => order(Order::WakeAt(at)),
                 GateEffect::Report(connection) => {
-                    let reason = state.gate.blocking_reason().unwrap_or_default();
-                    status.update(|status| reason.clone_into(&mut status.problems.relay_blocked));
+                    let reason = state.gate.blocking_reason().map(str::to_owned);
+                    status.update(|status| status.problems.relay_blocked = reason);
                     reported.send_replace(connection);
                 }
                 GateEffect::Release { may_send } => {

@@ -178,8 +178,8 @@ async fn reopen(
             }
             Err(error) => {
                 let why = chain(&error);
-                if shared_status.update(|status| std::mem::replace(&mut status.problems.unwritable, why.clone())) != why
-                {
+                let previous = shared_status.update(|status| status.problems.unwritable.replace(why.clone()));
+                if previous.as_ref() != Some(&why) {
                     tracing::error!(error = why, "cannot open the database again; retrying");
                 }
                 // A stale WAL must be set aside before the program returns with the right mount.
@@ -214,7 +214,7 @@ impl Daemon {
         tracing::error!(error = why, "closing the database; nothing is published or written meanwhile");
         self.store.set(Err(error));
         self.close(false, DatabasePhase::Starting).await;
-        self.database.status.update(|status| status.problems.unwritable = why);
+        self.database.status.update(|status| status.problems.unwritable = Some(why));
         self.resume_when_possible(Closure::SeparateWal).await?;
         tracing::info!("opened the database again");
         ControlFlow::Continue(())
@@ -227,7 +227,7 @@ impl Daemon {
         tracing::warn!("{why}");
         self.store.set(Err(error));
         self.close(false, DatabasePhase::Starting).await;
-        self.database.status.update(|status| status.problems.unwritable = why);
+        self.database.status.update(|status| status.problems.unwritable = Some(why));
         self.resume_when_possible(Closure::Overwritten).await?;
         tracing::info!("opened the restored database");
         ControlFlow::Continue(())
@@ -306,7 +306,7 @@ impl Daemon {
 
     async fn resume(&mut self, store: Store, lock: Option<SharedLock>, config: Config) -> Result<(), StartError> {
         let services = &self.services;
-        services.database.status.update(|status| status.problems.unwritable.clear());
+        services.database.status.update(|status| status.problems.unwritable = None);
         self.maintenance_lock = lock;
         self.store.set(Ok(store.clone()));
         let writer = services.database.writer.clone();

@@ -332,7 +332,7 @@ impl Daemon {
         self.database.status.update(|status| {
             status.phase = DatabasePhase::Halted;
             status.last_error = Some(chain(error));
-            status.problems.unwritable = chain(error);
+            status.problems.unwritable = Some(chain(error));
         });
         let reason = "the daemon has halted because the database is damaged; restore a backup, then restart it";
         let mut reminder = tokio::time::interval(LOG_INTERVAL);

@@ -70,9 +70,9 @@ impl Daemon {
         let opened = self.database.store.path();
         let problem = match PathTarget::find(configured, opened) {
             PathTarget::Other(new) => return Some(new),
-            PathTarget::Same => String::new(),
+            PathTarget::Same => None,
             PathTarget::Missing => {
-                format!("{} names no file, so the daemon stays on {}", configured.display(), opened.display())
+                Some(format!("{} names no file, so the daemon stays on {}", configured.display(), opened.display()))
             }
         };
         self.database.status.update(|status| status.problems.path_missing = problem);
@@ -120,7 +120,7 @@ impl<D> Daemon<D> {
     pub(super) fn announce_move(&self, message: &str, old: &Path, new: &Path) {
         tracing::warn!(old = %old.display(), new = %new.display(), "{message}");
         self.services.process_status.update(|status| status.is_draining = true);
-        self.services.database.status.update(|status| status.problems.path_missing.clear());
+        self.services.database.status.update(|status| status.problems.path_missing = None);
         self.notifier.status(message);
     }
 

@@ -131,7 +131,7 @@ impl<D: Reconfigurable> Daemon<D> {
             }
         }
         // Send the full status line: the next periodic update may be a second away, and another reload may come first.
-        self.notifier.ready(&self.services.shared_status().snapshot().summary());
+        self.notifier.ready(&self.services.health().doing);
         reloaded
     }
 

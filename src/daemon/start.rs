@@ -145,8 +145,8 @@ impl Startup {
             stop_listeners.clone(),
         ));
 
-        notifier.ready(&services.shared_status().snapshot().summary());
-        tokio::spawn(notifier.clone().run_watchdog(services.shared_status()));
+        notifier.ready(&services.health().doing);
+        tokio::spawn(notifier.clone().run_watchdog(services.shared_status(), crate::status::activity::summary));
         announce_start(&services, &loaded, path, stop_listeners.clone());
         Daemon {
             loaded,

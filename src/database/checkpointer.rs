@@ -160,7 +160,7 @@ impl CheckpointerState {
     /// The application's writes may be failing while the daemon has nothing to write. The writer reports the result of
     /// the probe, whether it fails or succeeds.
     async fn probe_writability(&self) {
-        if !self.context.shared_status.snapshot().problems.unwritable.is_empty()
+        if self.context.shared_status.update(|status| status.problems.unwritable.is_some())
             || self.context.store.is_disk_nearly_full()
         {
             // On a full disk the WAL is the only file we can shrink. Recording results then needs no new space.
@@ -180,7 +180,7 @@ impl CheckpointerState {
             Ok(TruncateResult::BlockedByReader) => self.report_blocking_reader(bytes),
             Ok(TruncateResult::Truncated) => {
                 if std::mem::take(&mut self.logged_wal_bytes) > 0 {
-                    self.context.shared_status.update(|status| status.problems.wal_kept.clear());
+                    self.context.shared_status.update(|status| status.problems.wal_kept = None);
                     tracing::info!(tenant, bytes, "the WAL was checkpointed and truncated");
                 }
             }
@@ -196,7 +196,7 @@ impl CheckpointerState {
         let used = self.context.store.holders().header().bytes();
         if used <= limits::WAL_WARN_BYTES {
             self.logged_wal_bytes = 0;
-            self.context.shared_status.update(|status| status.problems.wal_kept.clear());
+            self.context.shared_status.update(|status| status.problems.wal_kept = None);
             return;
         }
         let text = format!(
@@ -207,7 +207,7 @@ impl CheckpointerState {
         if std::mem::replace(&mut self.logged_wal_bytes, used) == 0 {
             tracing::warn!("{text}");
         }
-        self.context.shared_status.update(|status| status.problems.wal_kept = text);
+        self.context.shared_status.update(|status| status.problems.wal_kept = Some(text));
     }
 
     fn report_blocking_reader(&mut self, bytes: u64) {
@@ -217,7 +217,7 @@ impl CheckpointerState {
         let by = self.context.store.holders().reader().unwrap_or_else(|| "a long-running reader".into());
         let mib = bytes >> 20;
         let text = format!("{by} holds an old snapshot, which keeps the WAL from being truncated (now {mib} MiB)");
-        self.context.shared_status.update(|status| status.problems.wal_kept = text);
+        self.context.shared_status.update(|status| status.problems.wal_kept = Some(text));
         if bytes >= self.logged_wal_bytes.saturating_mul(2) {
             self.logged_wal_bytes = bytes;
             let tenant = self.context.shared_status.tenant();

@@ -44,7 +44,7 @@ pub(super) async fn list(State(app): State<AppState>) -> JsonResult<Vec<Capture>
     let _permit = app.search_permit.acquire().await;
     let found = read(&app, |conn| Ok((overviews(conn, COUNT_TIMEOUT)?, CaptureStats::read(conn)?))).await?;
     Ok(found.map(|(captures, stats)| {
-        let withheld = CaptureStatus::new(&stats).withheld;
+        let withheld = CaptureStatus::new(&stats, None).withheld;
         captures.into_iter().map(|overview| Capture { commands: commands(&overview, &withheld), overview }).collect()
     }))
 }

@@ -13,6 +13,7 @@ use crate::control::Health;
 use crate::http::problem::Problem;
 use crate::http::tenants::requested_tenant;
 use crate::http::{AppState, RouteResult, json_response};
+use crate::status::document::Status;
 use crate::telemetry::metrics;
 use crate::telemetry::shared_status::DaemonState;
 use outboxd_store::sqlite::error::{StoreError, chain};
@@ -80,8 +81,7 @@ pub(super) async fn readyz(State(app): State<AppState>) -> Response {
         (true, false) => "connected, but publishing cannot work now",
         (false, _) => "buffering",
     };
-    let unwritable = Some(status.database.problems.unwritable.clone()).filter(|why| !why.is_empty());
-    let database_fault = read.err().or(unwritable);
+    let database_fault = read.err().or_else(|| status.database.problems.unwritable.clone());
     let ready = serving && database_fault.is_none() && stuck.is_empty() && (connection.can_publish() || !needs_nats);
     let body = json!(Readiness {
         ready,
@@ -103,20 +103,19 @@ pub(super) async fn readyz(State(app): State<AppState>) -> Response {
 
 pub(super) async fn scrape(State(AppState { services, .. }): State<AppState>) -> Response {
     let statistics = with_timeout(services.stats_for_status()).await.ok();
-    services.metrics.set_problems(&services.problem_gauges(statistics.as_ref().unwrap_or(&Default::default())));
-    let text = services.metrics.render(&services.shared_status(), statistics.as_ref(), services.clock.now());
+    let text = services.scrape(statistics.as_ref());
     ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()
 }
 
 pub(super) async fn status(State(AppState { services, .. }): State<AppState>, uri: Uri) -> RouteResult {
     if let Some(name) = requested_tenant(&uri)? {
-        let status = services.tenant_status(&name).map_err(|error| Problem::from_store_error(&error))?;
+        let status = services.view_of_tenant(&name, Status::new).map_err(|error| Problem::from_store_error(&error))?;
         return Ok(json_response(StatusCode::OK, &json!(status)));
     }
     let has_lost_tables = || services.database.status.update(|status| !status.dropped_tables.is_empty());
     let read = async {
         let status = services.status().await;
-        status.or_else(|error| if has_lost_tables() { Ok(services.status_without_stats(&error)) } else { Err(error) })
+        status.or_else(|error| if has_lost_tables() { Ok(services.view(Err(&error), Status::new)) } else { Err(error) })
     };
     let status = with_timeout(read).await;
     let status = status.map_err(|error| Problem::new(StatusCode::SERVICE_UNAVAILABLE, error).retry_after(1))?;

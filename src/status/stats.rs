@@ -3,7 +3,6 @@
 //! The cost of counting published rows grows with the history. For a large outbox, the daemon therefore caches that count
 //! for 100 times as long as it took to compute, up to one minute.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +14,6 @@ use tokio::time::Instant;
 use crate::database::current_store::CurrentStore;
 use crate::ports::Clock;
 use outboxd_admin::reports::statistics::{self, DatabaseStats};
-use outboxd_event::Millis;
-use outboxd_setup::direct;
 use outboxd_store::sqlite::error::Result;
 
 /// Reads the database statistics on a read connection.
@@ -60,11 +57,6 @@ pub(crate) fn read_check(store: CurrentStore) -> ReadCheck {
             store.check(statistics::check_readable).await
         })
     })
-}
-
-/// Reads the statistics directly from the database at `path`, for use when no daemon is running.
-pub(crate) fn from_file(path: &Path, now: Millis) -> Result<DatabaseStats> {
-    direct::read(path, |conn| DatabaseStats::read(conn, path, now, || statistics::count_published(conn)))
 }
 
 /// A small outbox is counted every time. Its count is slow only if the machine is busy, which is no reason to cache it.
@@ -126,17 +118,5 @@ mod tests {
         conn.execute("UPDATE sqlite_sequence SET seq = 1000000", []).unwrap();
         insert(2);
         assert_eq!(count_published(&conn, &cache).unwrap(), 3);
-    }
-
-    #[test]
-    fn from_file_reads_statistics_and_names_a_missing_database() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a.db");
-        let missing = from_file(&path, 0).unwrap_err();
-        assert!(missing.to_string().contains("a.db"), "{missing}");
-        outboxd_setup::init(&path, "plant-a", false).unwrap();
-        let DatabaseStats { counts, published, sizes, .. } = from_file(&path, 0).unwrap();
-        assert_eq!((counts.source.as_str(), counts.outbox.pending, published), ("plant-a", 0, 0));
-        assert!(sizes.bytes > 0);
     }
 }

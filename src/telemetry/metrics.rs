@@ -22,7 +22,8 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
 
-use crate::telemetry::shared_status::SharedStatus;
+use crate::telemetry::heartbeat::LoopStatus;
+use crate::telemetry::shared_status::{LiveStatus, SharedStatus};
 use outboxd_admin::maintenance::retention;
 use outboxd_admin::reports::statistics::DatabaseStats;
 use outboxd_event::Millis;
@@ -465,9 +466,19 @@ impl Metrics {
 
     /// Updates the gauges from the shared status and `stats`, and renders all metrics.
     pub fn render(&self, shared_status: &SharedStatus, stats: Option<&DatabaseStats>, now: Millis) -> String {
+        self.render_live(&shared_status.snapshot(), shared_status.loop_statuses(), stats, now)
+    }
+
+    /// Like [`render`](Self::render), for a caller that has copied the live status already.
+    pub(crate) fn render_live(
+        &self,
+        status: &LiveStatus,
+        loops: Vec<LoopStatus>,
+        stats: Option<&DatabaseStats>,
+        now: Millis,
+    ) -> String {
         let registry = self.0.registry.lock();
-        let status = shared_status.snapshot();
-        self.0.scraped.update(&status, shared_status.loop_statuses(), stats, now);
+        self.0.scraped.update(status, loops, stats, now);
         self.0.webhooks.update(&status.database, stats.map(|stats| &stats.counts));
         let mut text = String::with_capacity(16 * 1024);
         if encode(&mut text, &registry).is_err() {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::platform;
-use crate::telemetry::shared_status::SharedStatus;
+use crate::telemetry::shared_status::{LiveStatus, SharedStatus};
 
 /// The maximum length of `STATUS=`. `systemctl status` shows it on one line.
 const MAX_STATUS_BYTES: usize = 400;
@@ -105,7 +105,7 @@ impl Notifier {
     /// Pings the watchdog and keeps the status line up to date. Never returns.
     ///
     /// Pings are sent at least twice per watchdog period, but only while every loop is making progress.
-    pub(crate) async fn run_watchdog(self, shared_status: SharedStatus) {
+    pub(crate) async fn run_watchdog(self, shared_status: SharedStatus, describe: fn(&LiveStatus) -> String) {
         if !self.is_managed() {
             return std::future::pending().await;
         }
@@ -114,7 +114,7 @@ impl Notifier {
         let mut warned = false;
         loop {
             let stuck = shared_status.stuck_loops();
-            let line = stuck.first().map_or_else(|| shared_status.snapshot().summary(), ToString::to_string);
+            let line = stuck.first().map_or_else(|| describe(&shared_status.snapshot()), ToString::to_string);
             if self.watchdog.is_some() && stuck.is_empty() {
                 self.send("WATCHDOG=1");
             }
@@ -272,7 +272,7 @@ mod tests {
 
     fn spawn_watchdog(manager: &FakeManager, shared_status: &SharedStatus) -> tokio::task::JoinHandle<()> {
         let notifier = notifier(&[("NOTIFY_SOCKET", &manager.path), ("WATCHDOG_USEC", "500000")]);
-        tokio::spawn(notifier.run_watchdog(shared_status.clone()))
+        tokio::spawn(notifier.run_watchdog(shared_status.clone(), crate::status::activity::summary))
     }
 
     #[tokio::test(start_paused = true)]

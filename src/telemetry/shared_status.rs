@@ -9,8 +9,6 @@
 //! The serializable types are embedded directly in the JSON status, so their field names and values are a public
 //! interface. In these types an empty string means that a value is absent.
 
-mod activity;
-mod captures;
 mod database;
 mod process;
 mod tenants;
@@ -22,14 +20,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::heartbeat::LoopStatus;
-pub(crate) use activity::Activity;
 pub(crate) use database::{
-    CaptureLog, ConsumerState, ConsumerStatus, DatabasePhase, DatabaseProblems, LiveDatabaseStatus, LiveWebhookStatus,
-    ParkedAggregate, ReturnedMessages, loss_remedy,
+    CaptureLog, ConsumerState, ConsumerStatus, DatabasePhase, LiveDatabaseStatus, LiveProblems, LiveWebhookStatus,
+    ParkedAggregate, ReturnedMessages,
 };
 pub use database::{RelayRole, SharedDatabaseStatus};
-use outboxd_event::jetstream::types::Outage;
-use outboxd_event::time;
+use outboxd_event::jetstream::types::{ConnectionState, Outage};
+use outboxd_event::{Millis, time};
 pub(crate) use process::{
     ConfigStatus, LastReload, ListenerStatus, LiveProcessStatus, NatsStatus, SharedProcessStatus,
 };
@@ -53,9 +50,6 @@ pub(crate) enum DaemonState {
     Halted,
     /// The database is closed for `outboxd maintenance`.
     Maintenance,
-    /// A value from a newer daemon that this version does not know.
-    #[serde(other)]
-    Unknown,
 }
 
 impl fmt::Display for DaemonState {
@@ -111,14 +105,21 @@ impl LiveStatus {
     /// Returns the state of the NATS connection as it applies to the database, whose relay may be unable to use a
     /// working connection.
     pub(crate) fn nats(&self) -> NatsStatus {
-        let nats = self.process.nats.clone();
+        let since = self.nats_since().map(time::rfc3339);
+        let nats = NatsStatus { since, ..self.process.nats.clone() };
+        let Some((connection, Outage { reason, .. })) = self.outage_of_relay() else { return nats };
+        NatsStatus { connected: connection.is_connected(), reason, ..nats }
+    }
+
+    /// Returns when the state of [`nats`](Self::nats) began.
+    pub(crate) fn nats_since(&self) -> Option<Millis> {
+        self.outage_of_relay().map(|(_, outage)| outage.since).or(self.process.nats_since)
+    }
+
+    fn outage_of_relay(&self) -> Option<(&ConnectionState, Outage)> {
         // Shutdown closes the connection deliberately, which is not an outage.
-        if self.process.is_draining {
-            return nats;
-        }
-        let Some(connection) = &self.database.connection else { return nats };
-        let Some(Outage { since, reason }) = connection.outage() else { return nats };
-        NatsStatus { connected: connection.is_connected(), reason, since: Some(time::rfc3339(since)), ..nats }
+        let connection = self.database.connection.as_ref().filter(|_| !self.process.is_draining)?;
+        Some((connection, connection.outage()?))
     }
 
     /// Returns whether the relay has not finished its first attempt to connect.
@@ -127,28 +128,6 @@ impl LiveStatus {
         match self.database.connection.as_ref().filter(|connection| connection.outage().is_some()) {
             Some(connection) => connection.is_connecting(),
             None => nats.enabled && !nats.connected && (nats.reason.is_empty() || self.process.is_connecting),
-        }
-    }
-
-    /// Describes in one line what the daemon is doing or waiting for. The line starts with the state.
-    pub(crate) fn summary(&self) -> String {
-        let state = self.state();
-        let database = &self.database;
-        let unavailable = database.webhooks.iter().filter(|(_, webhook)| webhook.outage.is_some());
-        let activity = Activity {
-            state,
-            nats: &self.nats(),
-            problems: &database.described_problems(),
-            unavailable_webhooks: unavailable.map(|(name, _)| name).collect(),
-            duplicate_source_host: database.duplicate_source_host.as_deref(),
-            relay_role: database.relay_role,
-            tenants: database.tenants.clone(),
-            is_locked: database.locked_since.is_some(),
-            last_reload: self.process.config.last_reload,
-        };
-        match activity.to_string() {
-            text if text.is_empty() => state.to_string(),
-            text => format!("{state}; {text}"),
         }
     }
 
@@ -166,19 +145,6 @@ impl LiveStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_event::jetstream::types::ConnectionState;
-
-    #[test]
-    fn summary_names_what_the_daemon_waits_for() {
-        let mut status = LiveStatus::healthy_leader();
-        status.process.nats.connected = false;
-        status.process.nats.reason = "connection refused".into();
-        assert_eq!(status.summary(), "running; waiting for NATS: connection refused");
-        status.process.nats.reason.clear();
-        status.process.nats.connected = true;
-        status.process.config.last_reload = LastReload::Rejected;
-        assert!(status.summary().starts_with("running; connected to NATS; the last reload was rejected"));
-    }
 
     #[test]
     fn outage_of_the_database_does_not_reset_the_connection_time() {

@@ -49,7 +49,7 @@ fn findings(conn: &Connection, has_error: bool) -> Result<Vec<Finding>, StoreErr
         let level = if warning.is_advice { Level::Ok } else { Level::Warn };
         found.push(Finding { check: NAME, level, detail: format!("{table}: {}", warning.what), fix });
     }
-    for withheld in CaptureStatus::new(&stats).withheld {
+    for withheld in CaptureStatus::new(&stats, None).withheld {
         let table = withheld.table;
         let columns = withheld.columns.join(", ");
         found.push(Finding::ok(

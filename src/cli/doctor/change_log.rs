@@ -1,72 +1,51 @@
-//! Reads the change log of an external capture. The catalog of problems judges it, as it does the daemon's reading.
-
-use std::path::Path;
+//! Describes the change log of an external capture. The catalog of problems judges it.
 
 use super::processes::CapturedDatabase;
-use crate::status::document::Status;
+use crate::status::files::ChangeLog;
 use crate::telemetry::humanize::{abridged, count};
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_admin::maintenance::check::Finding;
-use outboxd_capture::Captures;
 use outboxd_capture::external::admin::report::{self, Report};
-use outboxd_setup::direct;
 use outboxd_store::schema::migration_tools;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::guest::Snapshot;
 use outboxd_store::sqlite::journal::Journal;
-use outboxd_store::sqlite::lock_file;
 
-/// The log as `doctor` has found it.
-pub(super) struct LogReading {
-    log: CaptureLog,
+const NAME: &str = "change log";
+
+pub(super) struct LogCheck {
     pub application: CapturedDatabase,
     /// The checks of the log as they are unless a problem replaces them.
     pub findings: Vec<Finding>,
 }
 
-/// Returns `None` without an external capture, or if the outbox cannot be read, which other checks report.
-pub(super) fn read(database: &Path) -> Option<LogReading> {
-    let Ok(Captures::External(report)) = direct::read(database, Captures::read) else { return None };
+pub(super) fn check(ChangeLog { report, backlog }: &ChangeLog) -> LogCheck {
     let path = report.application_path();
-    let read = |()| report.read_application(|snapshot| read_application(&report, snapshot));
-    let log = match report.ensure_single_wal().and_then(read) {
-        Ok(reading) => return Some(reading),
-        Err(StoreError::Busy(_)) => CaptureLog { is_locked_out: true, ..CaptureLog::default() },
-        Err(error) => CaptureLog { problem: report::describe_failure(&error, path), ..CaptureLog::default() },
+    let inspected = match backlog {
+        Ok(backlog) => report.read_application(|application| inspect(report, backlog.unread_rows(), application)),
+        Err(error) => Err(error.clone()),
     };
-    let note = log.is_locked_out.then(|| Finding::ok("change log", format!("not checked; {}", CaptureLog::LOCKED_OUT)));
-    Some(LogReading { log, application: captured_database(&report, None), findings: Vec::from_iter(note) })
-}
-
-fn captured_database(report: &Report, journal: Option<Journal>) -> CapturedDatabase {
-    CapturedDatabase { path: report.application_path().into(), journal, is_read_only: report.is_read_only() }
-}
-
-impl LogReading {
-    /// Adds the reading to a status, which has none if its daemon is stopped or a standby.
-    pub(super) fn add_to(&self, status: &mut Status) {
-        let log = status.capture.log.get_or_insert_default();
-        log.unread = log.unread.max(self.log.unread);
-        log.has_unused_triggers |= self.log.has_unused_triggers;
-        log.has_ignored_events |= self.log.has_ignored_events;
-        log.is_stranded |= self.log.is_stranded;
-        if !self.log.problem.is_empty() {
-            log.problem.clone_from(&self.log.problem);
+    let (journal, findings) = match inspected {
+        Ok((journal, findings)) => (Some(journal), findings),
+        Err(StoreError::Busy(_)) => (None, vec![Finding::ok(NAME, format!("not checked; {}", CaptureLog::LOCKED_OUT))]),
+        // The catalog reports every other reason why the backlog cannot be read.
+        Err(error) if backlog.is_err() && !matches!(error, StoreError::NoAccess { .. }) => (None, Vec::new()),
+        Err(error) => {
+            let fix = "fix the cause, unless only this user is affected; the daemon retries, and no change is lost";
+            (None, vec![Finding::fail(NAME, report::describe_failure(&error, path), fix)])
         }
-    }
+    };
+    let application = CapturedDatabase { path: path.into(), journal, is_read_only: report.is_read_only() };
+    LogCheck { application, findings }
 }
 
-fn read_application(report: &Report, conn: &Snapshot<'_>) -> Result<LogReading, StoreError> {
-    let path = report.application_path();
-    let unread = report.unread(conn)?;
+fn inspect(report: &Report, unread: Option<u64>, conn: &Snapshot<'_>) -> Result<(Journal, Vec<Finding>), StoreError> {
     let mut findings = vec![describe(report, unread, &report.outdated(conn)?)];
     let tools = if report.is_read_only() { Vec::new() } else { migration_tools::find_for_log(conn)? };
     for tool in tools {
         findings.push(Finding::ok("migration tool", format!("not checked; {tool}")));
     }
-    let is_stranded = report::has_pending_events(conn) && !lock_file::has_relay(path);
-    let log = CaptureLog { unread: unread.unwrap_or(0), is_stranded, ..report.unattended(conn)?.into() };
-    Ok(LogReading { log, application: captured_database(report, Some(conn.journal)), findings })
+    Ok((conn.journal, findings))
 }
 
 /// `unread` is `None` if the log has a gap.
@@ -80,5 +59,5 @@ fn describe(report: &Report, unread: Option<u64>, outdated: &[String]) -> Findin
     if !outdated.is_empty() {
         detail += &format!("; the daemon has not yet updated the capture of {}", abridged(outdated));
     }
-    Finding::ok("change log", detail)
+    Finding::ok(NAME, detail)
 }

@@ -8,11 +8,11 @@ use crate::cli::broker_use::BrokerUse;
 use crate::cli::context::Context;
 use crate::cli::render::duration;
 use crate::cli::service::Service;
-use crate::config::{DEFAULT_WEBHOOK, LoadedConfig};
+use crate::config::LoadedConfig;
+use crate::control::protocol::Request;
 use crate::control::starting::STARTING;
-use crate::status::document::{Status, WebhookStatus};
-use crate::status::problems;
-use crate::status::supervision::Supervision;
+use crate::status::document::Status;
+use crate::status::problems::{self, Diagnosed};
 use crate::telemetry::shared_status::RelayRole;
 use outboxd_admin::maintenance::check::Finding;
 use outboxd_capture::external::admin::report::ExternalCaptures;
@@ -22,7 +22,7 @@ use outboxd_store::suggest;
 use outboxd_store::suggestion::Suggestion;
 
 /// The daemon's status. `None` if no daemon is running, and an error if one does not respond or denies access.
-pub(super) type StatusResult = Result<Option<Status>, CliError>;
+pub(super) type StatusResult = Result<Option<Diagnosed>, CliError>;
 
 /// How long a daemon that was launched just before `doctor` may take to bind its socket, and then to answer.
 const LAUNCH_TIME: Duration = Duration::from_millis(300);
@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) fn query_status(context: &Context) -> StatusResult {
     let began = Instant::now();
     loop {
-        if let Some(status) = context.ask(&context.status_request())? {
+        if let Some(status) = ask(context)? {
             return Ok(Some(status));
         }
         let limit = if context.is_daemon_starting() { STARTUP_TIME } else { LAUNCH_TIME };
@@ -45,8 +45,16 @@ pub(super) fn query_status(context: &Context) -> StatusResult {
     }
 }
 
-pub(super) fn status(daemon: &StatusResult) -> Option<&Status> {
+pub(super) fn ask(context: &Context) -> StatusResult {
+    context.ask(&Request::Diagnose { tenant: context.config().tenant.as_deref().map(str::to_owned) })
+}
+
+pub(super) fn answer(daemon: &StatusResult) -> Option<&Diagnosed> {
     daemon.as_ref().ok()?.as_ref()
+}
+
+pub(super) fn status(daemon: &StatusResult) -> Option<&Status> {
+    answer(daemon).map(|answer| &answer.status)
 }
 
 pub(super) fn check(
@@ -60,7 +68,7 @@ pub(super) fn check(
     let config = context.config();
     let unit = service.map(Service::name);
     let mut findings = match daemon {
-        Ok(Some(status)) => check_running(status, loaded),
+        Ok(Some(answer)) => check_running(&answer.status, loaded),
         Err(error) => vec![Finding::fail(NAME, error.message.clone(), error.fix.clone().unwrap_or_default())],
         Ok(None) if context.is_daemon_starting() => {
             let fix =
@@ -116,10 +124,6 @@ pub(super) fn check_running(status: &Status, loaded: Option<&LoadedConfig>) -> V
     let pid = status.pid.unwrap_or(0);
     let uptime = duration(status.uptime_seconds);
     let mut findings = vec![Finding::ok(NAME, format!("pid {pid}, up {uptime}, {}", status.doing))];
-    if status.version != env!("CARGO_PKG_VERSION") {
-        let detail = format!("version {} is running, but {} is installed", status.version, env!("CARGO_PKG_VERSION"));
-        findings.push(Finding::warn(NAME, detail, Supervision::of(status.pid).instruction("restart")));
-    }
     if status.relay.role == RelayRole::Standby {
         findings.push(Finding::ok("relay", "standby: another daemon publishes from this database"));
     }
@@ -148,11 +152,6 @@ fn check_reload(status: &Status, loaded: Option<&LoadedConfig>) -> Finding {
         Some(digest) if *digest == loaded.file_digest => {
             "the file is unchanged, but the daemon has other OUTBOXD_ variables or flags than this shell"
         }
-        // An earlier release does not report the digest of its file.
-        None if loaded.is_without_file() => OTHER_SOURCES,
-        None if has_webhook_flag(status, loaded) => {
-            "not compared with the file, because --webhook adds a webhook that the file does not contain"
-        }
         Some(_) | None => {
             let detail = format!("{} has changed since the daemon loaded it", loaded.path.display());
             return Finding::warn(NAME, detail, suggest!(Reload));
@@ -162,12 +161,6 @@ fn check_reload(status: &Status, loaded: Option<&LoadedConfig>) -> Finding {
 }
 
 const OTHER_SOURCES: &str = "the daemon uses a different file or different OUTBOXD_ variables than this shell";
-
-/// Returns whether the daemon has the webhook that `run --webhook` adds.
-fn has_webhook_flag(status: &Status, loaded: &LoadedConfig) -> bool {
-    let is_default = |webhook: &WebhookStatus| webhook.name == DEFAULT_WEBHOOK && !webhook.url.is_empty();
-    status.webhooks.iter().any(is_default) && loaded.config.webhook(DEFAULT_WEBHOOK).is_none()
-}
 
 /// Returns the checks of the events as they are unless a problem replaces them.
 pub(super) fn describe_events(Status { outbox, .. }: &Status) -> Vec<Finding> {

@@ -3,8 +3,8 @@
 //! The checks are read-only. Each submodule examines one area. This module runs them in order, adds the problems that
 //! the status has, and picks the exit code.
 //!
-//! Facts that the status has a field for are judged by the catalog of problems alone. A check judges for itself only
-//! what the status lacks, such as NATS with this shell's credentials, or the processes that have the file open.
+//! What a snapshot has is judged by the catalog of problems alone. A check judges for itself only what no
+//! snapshot has, such as NATS with this shell's credentials, or the processes that have the file open.
 //!
 //! The database and its `-wal` and `-shm` files must only be accessed through SQLite or `stat`. Closing any other
 //! descriptor of them would drop SQLite's POSIX locks.
@@ -25,7 +25,7 @@ mod webhooks;
 
 use std::cmp::Reverse;
 
-use crate::cli::context::{self, Context};
+use crate::cli::context::Context;
 use crate::cli::findings::Format;
 use crate::cli::service::Service;
 use crate::cli::tenants::TenantSet;
@@ -33,11 +33,9 @@ use crate::cli::tenants::selection::Presence;
 use crate::cli::tenants::status::read_table;
 use crate::cli::{CliError, Exit, findings, render, status};
 use crate::config::{self, LoadOptions, LoadedConfig, Location, Problem};
-use crate::status::document::Status;
-use crate::status::orphaned_wals;
-use crate::status::problems::{self, Diagnosis};
+use crate::status::files::{self, FileStatus, Published, Silence};
+use crate::status::problems::{self, Diagnosed, ProblemKind};
 use outboxd_admin::maintenance::check::{Finding, Level};
-use outboxd_admin::reports::statistics::DatabaseStats;
 use outboxd_capture::external::admin::read_only;
 use outboxd_setup::direct;
 use outboxd_store::sqlite::error::StoreError;
@@ -50,7 +48,7 @@ pub(super) fn doctor(options: &LoadOptions, service: Option<&Service>, format: F
     // An invalid configuration may still name the database.
     if let Ok(configured) = Context::load_quietly(options) {
         let context = configured.clone().select(options, Presence::Required)?;
-        if let Err(maintenance) = status::check_maintenance(&context) {
+        if let Err(maintenance) = files::check_maintenance(context.config()) {
             found.extend(during_maintenance(&context, &maintenance));
         } else if context.config().tenant_pattern().is_none() {
             found.extend(run_checks(&context, &configured, loaded, service));
@@ -79,25 +77,36 @@ fn exit(worst: Option<Level>) -> Exit {
 /// it showed would be out of date in a moment.
 fn during_maintenance(context: &Context, maintenance: &StoreError) -> Vec<Finding> {
     let mut found = vec![database::unreadable(context, maintenance)];
-    if let Ok(Some(status)) = context.ask::<Status>(&context.status_request()) {
+    if let Ok(Some(Diagnosed { status, problems })) = daemon::ask(context) {
         found.extend(daemon::check_running(&status, None));
-        problems::merge(&mut found, Diagnosis::of_status(&status));
+        problems::merge(&mut found, problems);
     }
     found
 }
 
-/// Returns the status of a file as far as the file tells it, which is nothing if it cannot be read.
-fn stored_status(context: &Context) -> Status {
-    let path = context.database();
-    let stats = direct::read(path, |conn| DatabaseStats::read(conn, path, context::now(), || Ok(0)));
-    status::of_file(context, &stats.unwrap_or_default())
+fn read_file(context: &Context) -> FileStatus {
+    status::file_reader(context, Silence::default()).read(Published::Skip)
 }
 
-/// Adds how a tenant compares with the others, which without a daemon only their files can tell.
-fn with_peers(status: Status, context: &Context, configured: &Context) -> Status {
-    let Some(name) = &context.config().tenant else { return status };
-    let Ok(all) = TenantSet::list(configured) else { return status };
-    read_table(&all).complete_status(name, status, context::now())
+/// Diagnoses a file that has no daemon. Only the other tenants' files can tell how a tenant compares with them.
+fn diagnose_file(file: &FileStatus, context: &Context, configured: &Context) -> Diagnosed {
+    if let Some(name) = &context.config().tenant
+        && let Ok(all) = TenantSet::list(configured)
+    {
+        return read_table(&all).view_of_file(name, file.snapshot(), Diagnosed::new);
+    }
+    Diagnosed::new(&file.snapshot())
+}
+
+/// Adds the problems of the files beside the database. A standby does not read the application's file, and the row of a
+/// tenant has no WALs that were set aside.
+fn complete(mut answer: Diagnosed, file: &FileStatus) -> Diagnosed {
+    use ProblemKind::{CaptureBehind, CaptureStopped, EmitIgnored, EventsStranded, TriggersUnused, WalOrphaned};
+    let kinds = [WalOrphaned, CaptureStopped, CaptureBehind, TriggersUnused, EmitIgnored, EventsStranded];
+    let mut others = Diagnosed::new(&file.snapshot()).problems;
+    others.retain(|problem| kinds.contains(&problem.kind) && !problem.is_in(&answer.problems));
+    answer.problems.extend(others);
+    answer
 }
 
 /// Checks one file. `configured` is its context before `--tenant` was applied.
@@ -118,12 +127,13 @@ fn run_checks(
     found.extend(loaded.as_ref().map(|loaded| permissions::check_secrets(loaded, &writer)));
     let (database_findings, diagnostics) = database::check(context, &neighbours);
     found.extend(database_findings);
-    let change_log = change_log::read(context.database());
+    let file = read_file(context);
+    let change_log = file.change_log.as_ref().map(change_log::check);
     found.extend(change_log.iter().flat_map(|reading| reading.findings.clone()));
     found.extend(captures::check(context.database(), daemon::status(&daemon)));
-    if let Some(file) = diagnostics.as_ref().and_then(|diagnostics| diagnostics.application.as_ref()) {
+    if let Some(application) = diagnostics.as_ref().and_then(|diagnostics| diagnostics.application.as_ref()) {
         let uses_triggers = direct::read(context.database(), read_only::uses_triggers).unwrap_or(false);
-        found.extend(application_file::check(file, Locking::of_capture(!uses_triggers)));
+        found.extend(application_file::check(application, Locking::of_capture(!uses_triggers)));
     }
     found.extend(connection_cost::check(context.database()));
     if let Some(reading) = &change_log {
@@ -133,15 +143,10 @@ fn run_checks(
         found.extend(processes::check(&neighbours, alone, crate::platform::CAN_INSPECT_PROCESSES));
     }
     let running = daemon::status(&daemon);
-    let mut status = running.cloned().unwrap_or_else(|| with_peers(stored_status(context), context, configured));
-    if let Some(reading) = &change_log {
-        reading.add_to(&mut status);
-    }
-    if status.database.orphaned_wals.is_empty() {
-        status.database.orphaned_wals =
-            orphaned_wals::list(context.database(), status.database.application.as_deref()).into();
-    }
-    let problems = Diagnosis::of_status(&status);
+    let Diagnosed { status, problems } = match daemon::answer(&daemon) {
+        Some(answer) => complete(answer.clone(), &file),
+        None => diagnose_file(&file, context, configured),
+    };
     // The counts of a database that cannot be read are not zero.
     let counted = if diagnostics.is_some() { Some(&status) } else { None };
     found.extend(nats::check(context, diagnostics.as_ref(), running));

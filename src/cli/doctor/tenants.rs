@@ -11,12 +11,14 @@ use crate::cli::findings::Format;
 use crate::cli::service::Service;
 use crate::cli::tenants::findings::TenantFindings;
 use crate::cli::tenants::identity::Sources;
+use crate::cli::tenants::status::read_table;
 use crate::cli::tenants::{FileUse, TenantSet};
 use crate::cli::{CliError, Exit, render, status};
 use crate::config::LoadedConfig;
 use crate::limits::{PROCESS_DESCRIPTORS, TENANT_DESCRIPTORS};
 use crate::platform::{self, Credentials};
-use crate::status::problems::{self, Diagnosis};
+use crate::status::files::Silence;
+use crate::status::problems::{self, Diagnosed, Diagnosis};
 use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::check::{Finding, Level};
 use outboxd_admin::reports::diagnostics::DatabaseDiagnostics;
@@ -90,7 +92,8 @@ pub(super) fn doctor(
         );
         found.add(&name, [Finding::fail("source", detail, fix)]);
     }
-    let status = running.cloned().unwrap_or_else(|| status::of_tenants(tenants));
+    let Diagnosed { status, mut problems } =
+        daemon::answer(&daemon).cloned().unwrap_or_else(|| diagnose_files(tenants));
     for tenant in status.tenants.iter().flat_map(|tenants| &tenants.worst) {
         let name: TenantName = tenant.name.as_str().into();
         let known = problems_of.get(&name).map_or(&[][..], Vec::as_slice);
@@ -109,7 +112,6 @@ pub(super) fn doctor(
     let sample = sample.as_ref().unwrap_or(context);
     shared.extend(diagnostics.map(|diagnostics| database::check_disk(sample.database(), diagnostics)));
     shared.push(processes::check_versions_of(users.into_iter().filter(|user| Some(*user) != pid)));
-    let mut problems = Diagnosis::of_status(&status);
     shared.extend(
         nats::check(sample, diagnostics, running).into_iter().filter(|f| f.check != "source" || f.level != Level::Ok),
     );
@@ -117,7 +119,7 @@ pub(super) fn doctor(
     shared.extend(daemon::check(sample, &daemon, service, loaded, None));
     // A total adds nothing to the findings of the files, unless it has to replace a check that passed.
     problems.retain(|total| {
-        let has_passed = |own: &Finding| own.check == total.finding.check && own.level == Level::Ok;
+        let has_passed = |own: &Finding| own.check == total.check() && own.level == Level::Ok;
         total.webhook.is_none() && shared.iter().any(has_passed)
             || !problems_of.values().any(|known| total.is_in(known))
     });
@@ -128,6 +130,12 @@ pub(super) fn doctor(
     render::with_exit(found.show(pattern, &summary, format), exit)
 }
 
+fn diagnose_files(tenants: &TenantSet) -> Diagnosed {
+    let table = read_table(tenants);
+    let totals = status::file_reader(tenants.context(), Silence::default()).of_tenants(&table, tenants.pattern());
+    totals.view_of_tenants(&table, Diagnosed::new)
+}
+
 fn check_file(context: &Context, writer: &Credentials) -> FileReport {
     let path = context.database();
     let name = context.config().tenant.as_deref().unwrap_or_default();
@@ -135,9 +143,8 @@ fn check_file(context: &Context, writer: &Credentials) -> FileReport {
     let (of_database, diagnostics) = database::check(context, &[]);
     findings.extend(of_database.into_iter().filter(|finding| finding.check != database::DISK));
     findings.extend(captures::check(path, None));
-    let status = super::stored_status(context);
+    let Diagnosed { status, mut problems } = Diagnosed::new(&super::read_file(context).snapshot());
     findings.extend(diagnostics.iter().flat_map(|_| daemon::describe_events(&status)));
-    let mut problems = Diagnosis::of_status(&status);
     problems.retain(|problem| problem.kind.policy().tenant.is_some());
     problems::merge(&mut findings, problems.clone());
     let read = |conn: &_| Ok((identity::source(conn)?, identity::ownership(conn, name)?));

@@ -5,7 +5,6 @@ use serde_json::Value;
 use super::join;
 use crate::cli::capture::verification::describe_verification;
 use crate::status::document::{CaptureStatus, DatabaseStatus, Status, WithheldColumns};
-use crate::status::problems::ProblemKind;
 use crate::telemetry::humanize::{abridged, bytes, count, duration};
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_capture::declared::SkippedTable;
@@ -23,7 +22,7 @@ const LONG_DELAY_SECONDS: f64 = 5.0;
 type Line = (&'static str, String);
 
 pub(super) fn lines(status: &Status) -> Vec<Line> {
-    let CaptureStatus { missed, skipped, external, log, .. } = &status.capture;
+    let CaptureStatus { skipped, external, log, .. } = &status.capture;
     let mut lines = Vec::new();
     if let Some(external) = external {
         let tables = format!("{} of {}", external.describe_count(), external.database);
@@ -57,12 +56,6 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
         lines.extend(comparing(&external.comparing));
     }
     lines.extend(skipped_tables(skipped));
-    // An earlier release reports missed changes as a problem only for an hour.
-    let is_listed = status.troubles.iter().any(|problem| problem.kind == Some(ProblemKind::ChangesMissed));
-    if !missed.is_empty() && !is_listed && status.database.problems.uncaptured.is_empty() {
-        let backfill = suggest!(CaptureBackfill, "--missed");
-        lines.push(("missed", format!("changes to {} may have no event; run `{backfill}`", abridged(missed))));
-    }
     lines.extend(secrets(&status.capture));
     lines
 }

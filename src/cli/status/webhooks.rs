@@ -1,18 +1,9 @@
 //! The lines of `status` that describe a webhook.
 
-use std::collections::BTreeMap;
-
 use super::{count_if_nonzero, join};
-use crate::config::{Config, Webhook, endpoint_url};
 use crate::status::document::WebhookStatus;
 use crate::telemetry::humanize::{count, duration};
 use crate::telemetry::shared_status::WebhookState;
-
-/// Returns the scheme, host and port of each configured webhook. They are empty for a URL that is kept in a file.
-pub(super) fn urls(config: &Config) -> BTreeMap<String, String> {
-    let origin = |webhook: &Webhook| endpoint_url::parse(&webhook.url).map(|url| endpoint_url::origin(&url));
-    config.webhooks.iter().map(|webhook| (webhook.name.clone(), origin(webhook).unwrap_or_default())).collect()
-}
 
 /// Returns the first line: the name, the state and the URL.
 pub(super) fn summary(webhook: &WebhookStatus) -> String {

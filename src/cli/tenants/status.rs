@@ -11,10 +11,9 @@ use crate::cli::render::{self, Listing, cells};
 use crate::cli::{CliError, Exit};
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
-use crate::status::document::{Status, TenantList, TenantState, TenantSummary, TenantsStatus};
-use crate::status::tenants::{SETUP_TIME, TenantTable};
+use crate::status::document::{TenantList, TenantState, TenantSummary, TenantsStatus};
+use crate::status::tenants::{SETUP_TIME, TenantTable, closed_condition};
 use outboxd_admin::maintenance::session;
-use outboxd_admin::reports::statistics::DatabaseStats;
 use outboxd_store::suggest;
 use outboxd_tenants::inspect::{Findings, InspectCache, InspectSettings, SchemaWarning, inspect_file};
 use outboxd_tenants::types::{Condition, Inspection, TenantName, WithStats};
@@ -76,22 +75,6 @@ pub(in crate::cli) fn read_table(tenants: &TenantSet) -> TenantTable {
 fn is_established(path: &Path) -> bool {
     let created = path.metadata().and_then(|file| file.created().or_else(|_| file.modified()));
     created.is_ok_and(|at| at.elapsed().is_ok_and(|age| age >= SETUP_TIME))
-}
-
-/// Adds a tenant's row to the status of its file, which was read without a daemon. The other files are not read.
-pub(in crate::cli) fn complete(status: Status, name: &TenantName, stats: DatabaseStats) -> Status {
-    let table = TenantTable::default();
-    let now = context::now();
-    table.set_condition(name, closed_condition(&stats));
-    table.set_findings(name, stats, Vec::new(), now);
-    if status.database.is_maintenance_unfinished {
-        table.set_maintenance_unfinished(name);
-    }
-    table.complete_status(name, status, now)
-}
-
-fn closed_condition(stats: &DatabaseStats) -> Condition {
-    if stats.counts.outbox.pending > 0 { Condition::Waiting } else { Condition::Idle }
 }
 
 /// Runs `tenants`.

@@ -12,7 +12,7 @@ use crate::status::document::WebhookStatus;
 pub(super) struct WebhookList(Vec<WebhookStatus>);
 
 pub(super) fn list(context: &Context) -> Result<WebhookList, CliError> {
-    Ok(WebhookList(status::read(context)?.0.webhooks))
+    Ok(WebhookList(status::read(context)?.webhooks))
 }
 
 impl Report for WebhookList {

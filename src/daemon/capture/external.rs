@@ -421,20 +421,17 @@ impl Worker {
             tracing::warn!(database = %path.display(), why = overdue_write, "not writing to the application's file");
         }
         self.overdue_write = found.overdue_write;
-        notices::log_unattended(found.unattended, self.unattended, &path);
-        self.unattended = found.unattended;
+        notices::log_unattended(found.backlog.unattended, self.unattended, &path);
+        self.unattended = found.backlog.unattended;
         let is_started = !problem.is_empty() || found.is_planned && !found.lacks_baseline;
         let blocks_application = found.overdue_write.is_some_and(|write| write.kind == WriteKind::Unblock);
         let log = CaptureLog {
             problem: if blocks_application { overdue_write.clone() } else { problem.clone() },
-            unread: found.unread.max(found.emit_backlog.unread),
-            custom_rows: found.emit_backlog.rows,
-            is_stranded: found.has_pending_outbox && !self.is_served(&path),
             is_locked_out: found.is_locked_out,
             overdue_write,
             delay_ms: found.delay.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
             has_rollback_journal: found.delay.is_some() && found.has_rollback_journal,
-            ..CaptureLog::from(found.unattended)
+            ..CaptureLog::new(found.backlog, || self.is_served(&path))
         };
         // All rows of a file that appears later get events.
         let awaits_file = !problem.is_empty() && is_missing_or_empty(&path);

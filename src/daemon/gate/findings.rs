@@ -6,10 +6,11 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::ports::{Clock, StreamCapabilities};
-use crate::telemetry::shared_status::{SharedDatabaseStatus, loss_remedy};
+use crate::status::problems::{describe_loss, loss_remedy};
+use crate::telemetry::shared_status::SharedDatabaseStatus;
+use outboxd_event::Millis;
 use outboxd_event::time::Clocks;
-use outboxd_event::{Millis, time};
-use outboxd_relay::gate::{Finding, GateMemory, ReportedLoss};
+use outboxd_relay::gate::{Finding, GateMemory};
 
 /// The monotonic clock of all gates. A tenant's memory outlasts its gates.
 pub(super) fn monotonic() -> Millis {
@@ -42,18 +43,18 @@ impl SharedGateMemory {
     /// Copies the loss and the skipped checks, or their end, to the status.
     pub(in crate::daemon) fn show(&self, status: &SharedDatabaseStatus) {
         let memory = self.lock();
-        let (why, kind) = memory.loss().map(|loss| (describe(loss), loss.kind)).unwrap_or_default();
+        let loss = memory.loss().cloned();
         let unchecked = match (&memory.restore_refusal, &memory.failure) {
-            (None, None) => String::new(),
-            (Some(why), None) => format!("the relay publishes without its check for a restore: {why}"),
-            (None, Some(why)) => format!("the relay publishes without its check for lost events: {why}"),
+            (None, None) => None,
+            (Some(why), None) => Some(format!("the relay publishes without its check for a restore: {why}")),
+            (None, Some(why)) => Some(format!("the relay publishes without its check for lost events: {why}")),
             (Some(_), Some(why)) => {
-                format!("the relay publishes without its checks for a restore and for lost events: {why}")
+                Some(format!("the relay publishes without its checks for a restore and for lost events: {why}"))
             }
         };
         drop(memory);
         status.update(|status| {
-            status.problems.set_stream_loss(why, kind);
+            status.problems.stream_loss = loss;
             status.problems.stream_unchecked = unchecked;
         });
     }
@@ -73,13 +74,12 @@ pub(super) fn log(finding: &Finding, status: &SharedDatabaseStatus) {
             tracing::warn!(tenant, error, "cannot check the stream for lost events; publishing anyway");
         }
         Finding::Loss(loss) => {
-            tracing::error!(tenant, why = describe(loss), "the stream has lost events; {}", loss_remedy(loss.kind));
+            tracing::error!(
+                tenant,
+                why = describe_loss(loss),
+                "the stream has lost events; {}",
+                loss_remedy(loss.kind)
+            );
         }
     }
-}
-
-fn describe(ReportedLoss { stream, ack, .. }: &ReportedLoss) -> String {
-    let sequence = ack.stream_seq;
-    let when = ack.published_at.map_or(String::new(), |at| format!(" at {}", time::rfc3339(at)));
-    format!("stream {stream} had acknowledged sequence {sequence}{when}, and no longer has that event")
 }

@@ -43,11 +43,15 @@ impl Daemon<Tenants> {
         let configured = &self.database.configured_root;
         let served = self.database.pattern.root();
         let problem = match configured.canonicalize() {
-            Ok(current) if current == served => String::new(),
+            Ok(current) if current == served => None,
             Ok(current) if current.is_dir() => return Some(current),
             // The watcher reports that the directory itself is missing.
-            _ if !served.is_dir() => String::new(),
-            _ => format!("{} names no directory, so the daemon stays on {}", configured.display(), served.display()),
+            _ if !served.is_dir() => None,
+            _ => Some(format!(
+                "{} names no directory, so the daemon stays on {}",
+                configured.display(),
+                served.display()
+            )),
         };
         status.update(|status| status.problems.path_missing = problem);
         None

@@ -43,8 +43,8 @@ impl StallReporter {
             tracing::warn!(tenant, by, seconds, "the database is still locked; waiting, no events are lost");
         }
         shared_status.update(|status| {
-            status.problems.unwritable.clear();
-            status.problems.locked_by = by;
+            status.problems.unwritable = None;
+            status.problems.locked_by = Some(by);
             status.locked_since.get_or_insert(now);
         });
     }
@@ -70,8 +70,8 @@ impl StallReporter {
         }
         shared_status.update(|status| {
             status.locked_since = None;
-            status.problems.locked_by.clear();
-            status.problems.unwritable = text;
+            status.problems.locked_by = None;
+            status.problems.unwritable = Some(text);
         });
     }
 
@@ -80,8 +80,8 @@ impl StallReporter {
         let Some(stall) = self.0.take_if(|stall| stall.locked || wrote) else { return };
         shared_status.update(|status| {
             status.locked_since = None;
-            status.problems.locked_by.clear();
-            status.problems.unwritable.clear();
+            status.problems.locked_by = None;
+            status.problems.unwritable = None;
         });
         let tenant = shared_status.tenant();
         let seconds = stall.since.elapsed().as_secs_f64();

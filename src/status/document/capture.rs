@@ -84,7 +84,13 @@ impl Status {
 }
 
 impl CaptureStatus {
-    pub(crate) fn new(captures: &CaptureStats) -> Self {
+    /// `log` is what only the application's file shows, which includes the custom events that have not been read.
+    pub(crate) fn new(captures: &CaptureStats, log: Option<&CaptureLog>) -> Self {
+        let mut external = captures.external.clone();
+        let emit_table = external.as_mut().and_then(|external| external.emit_table.as_mut());
+        if let (Some(table), Some(log)) = (emit_table, log) {
+            table.rows = table.rows.max(log.custom_rows);
+        }
         let list = |columns_of: fn(&WithheldTable) -> Vec<String>| {
             let tables = captures.withheld.iter().map(|table| WithheldColumns::new(table, &columns_of(table)));
             tables.filter(|table| !table.columns.is_empty()).collect()
@@ -97,23 +103,14 @@ impl CaptureStatus {
             has_pattern: captures.has_pattern,
             resync_due: captures.is_resync_due,
             skipped: captures.skipped.to_vec(),
-            external: captures.external.clone(),
-            log: None,
+            external,
+            log: log.cloned(),
         }
     }
 
     /// Returns whether the status says why the application's changes cannot be captured.
     pub(crate) fn has_log_problem(&self) -> bool {
         self.log.as_ref().is_some_and(|log| !log.problem.is_empty())
-    }
-
-    /// Adds what only the application's file shows, which includes the custom events that have not been read.
-    pub(crate) fn set_log(&mut self, log: Option<CaptureLog>) {
-        let emit_table = self.external.as_mut().and_then(|external| external.emit_table.as_mut());
-        if let (Some(table), Some(log)) = (emit_table, &log) {
-            table.rows = table.rows.max(log.custom_rows);
-        }
-        self.log = log;
     }
 }
 

@@ -13,7 +13,6 @@ use outboxd_tenants::types::Condition;
 
 /// The summary of all tenants.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub(crate) struct TenantsStatus {
     #[serde(flatten)]
     pub counts: TenantCounts,
@@ -92,9 +91,6 @@ pub(crate) enum TenantState {
     Locked,
     Failed,
     Duplicate,
-    /// A value from a newer daemon that this version does not know.
-    #[serde(other)]
-    Unknown,
 }
 
 impl From<&Condition> for TenantState {
@@ -136,9 +132,6 @@ pub(crate) enum TenantProblem {
     Paused,
     /// The file lacks outboxd's tables, or captures that the other tenants have.
     Incomplete,
-    /// A value from a newer daemon that this version does not know.
-    #[serde(other)]
-    Unknown,
 }
 
 impl TenantProblem {

@@ -4,13 +4,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::PauseEnd;
-use crate::telemetry::shared_status::{LiveDatabaseStatus, WebhookState};
-use outboxd_admin::reports::statistics::{Counts, Retries, WebhookBacklog, WebhookCounts};
+use crate::status::snapshot::Snapshot;
+use crate::telemetry::shared_status::WebhookState;
+use outboxd_admin::reports::statistics::{Retries, WebhookBacklog, WebhookCounts};
 use outboxd_event::{Millis, time};
 
 /// The stored statistics and the live state of one webhook. Times are RFC 3339 timestamps.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub(crate) struct WebhookStatus {
     /// Its name in the configuration.
     pub name: String,
@@ -43,19 +43,18 @@ pub(crate) struct WebhookStatus {
 
 impl WebhookStatus {
     /// Returns the webhooks of the database by name, together with configured ones that no leader has recorded yet.
-    pub(super) fn list(counts: &Counts, live: &LiveDatabaseStatus, now: Millis) -> Vec<Self> {
-        let is_new = |name: &&String| counts.webhooks.iter().all(|webhook| webhook.name != **name);
-        let empty = |name: &String| WebhookCounts { name: name.clone(), is_configured: true, ..Default::default() };
-        let all = counts.webhooks.iter().cloned().chain(live.webhook_urls.keys().filter(is_new).map(empty));
-        let mut webhooks: Vec<Self> = all.map(|webhook| Self::new(webhook, counts, live, now)).collect();
+    pub(super) fn list(snapshot: &Snapshot<'_>) -> Vec<Self> {
+        let all = snapshot.stats.counts.webhooks.iter().cloned().chain(snapshot.unrecorded_webhooks());
+        let mut webhooks = Vec::from_iter(all.map(|webhook| Self::new(webhook, snapshot)));
         webhooks.sort_by(|a, b| a.name.cmp(&b.name));
         webhooks
     }
 
-    fn new(webhook: WebhookCounts, counts: &Counts, live: &LiveDatabaseStatus, now: Millis) -> Self {
-        let state = WebhookState::new(&webhook, counts, live);
+    pub(in crate::status) fn new(webhook: WebhookCounts, snapshot: &Snapshot<'_>) -> Self {
+        let live = snapshot.database();
+        let state = snapshot.webhook_state(&webhook);
+        let rejecting = snapshot.is_rejecting(&webhook);
         let requests = live.webhooks.get(&webhook.name).cloned().unwrap_or_default();
-        let rejecting = webhook.retries.as_ref().is_some_and(|retries| requests.verdicts.is_rejecting(retries));
         let outage_since = requests.outage.as_ref().map(|(since, _)| time::rfc3339(*since));
         let errors = [webhook.last_error, requests.outage, requests.last_error].into_iter().flatten();
         let (last_error_at, last_error) = split(errors.max_by_key(|(at, _)| *at));
@@ -72,7 +71,7 @@ impl WebhookStatus {
             last_response,
             last_response_at,
             outage_since,
-            retry_after: requests.retry_after.filter(|until| *until > now).map(time::rfc3339),
+            retry_after: requests.retry_after.filter(|until| *until > snapshot.now).map(time::rfc3339),
             paused_until: webhook.paused_until.map(PauseEnd::new),
             pause_reason: webhook.pause_reason.unwrap_or_default(),
         }
@@ -86,19 +85,22 @@ fn split(result: Option<(Millis, String)>) -> (Option<String>, String) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::shared_status::LiveWebhookStatus;
+    use crate::status::snapshot::Origin;
+    use crate::telemetry::shared_status::{LiveDatabaseStatus, LiveWebhookStatus};
+    use outboxd_admin::reports::statistics::{Counts, DatabaseStats};
 
     #[test]
     fn latest_error_is_shown_and_new_webhooks_are_listed() {
         let stored =
             WebhookCounts { name: "crm".into(), last_error: Some((20, "stored".into())), ..Default::default() };
         let counts = Counts { webhooks: vec![stored], ..Counts::default() };
+        let stats = DatabaseStats { counts, ..DatabaseStats::default() };
         let mut live = LiveDatabaseStatus::default();
         live.webhook_urls.insert("billing".into(), "https://example.com".into());
         for (at, expected) in [(10, "stored"), (30, "live")] {
             let requests = LiveWebhookStatus { last_error: Some((at, "live".into())), ..Default::default() };
             live.webhooks.insert("crm".into(), requests);
-            let [billing, crm] = WebhookStatus::list(&counts, &live, 0).try_into().unwrap();
+            let [billing, crm] = WebhookStatus::list(&Snapshot::new(Origin::Row(&live), &stats, 0)).try_into().unwrap();
             assert_eq!((billing.url.as_str(), billing.state), ("https://example.com", WebhookState::Stopped));
             assert_eq!((crm.last_error.as_str(), crm.state), (expected, WebhookState::Removed));
         }

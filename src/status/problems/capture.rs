@@ -1,27 +1,30 @@
 //! Describes the problems of captured tables and of custom events.
 
+use super::capture_health::{describe_drift, describe_gaps, list_drift, list_gaps};
 use super::description::Description;
 use crate::telemetry::humanize::{abridged, count, count_with, duration, shortlist};
-use crate::telemetry::shared_status::{CaptureLog, DatabaseProblems};
+use crate::telemetry::shared_status::{CaptureLog, LiveDatabaseStatus};
 use outboxd_capture::declared::SkippedTable;
 use outboxd_capture::external::admin::read_only;
 use outboxd_capture::external::admin::report::{TableVerification, count_captures};
 use outboxd_capture::external::emit::report::{EmitTableStatus, RejectedRow};
+use outboxd_capture::inline::health::CaptureProblem;
 use outboxd_store::schema::emit_table;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
 
 const CORRECT_TABLE: &str = "correct the table, or its declaration in the configuration";
 
-pub(super) fn changes_uncaptured(problems: &DatabaseProblems, missed: &[String]) -> Description {
-    let DatabaseProblems { uncaptured, uncaptured_tables: tables, .. } = problems;
+pub(super) fn changes_uncaptured(live: &LiveDatabaseStatus, missed: &[String]) -> Description {
+    let uncaptured = describe_gaps(&live.captures.broken, &live.missed_changes);
+    let tables = list_gaps(&live.captures.broken, &live.missed_changes);
     let advice = if missed.is_empty() {
         format!("`{}` shows the state of every capture.", suggest!(CaptureList))
     } else {
         let backfill = suggest!(CaptureBackfill, "--missed");
         format!("If rows of {} changed in that time, run `{backfill}` to publish them.", abridged(missed))
     };
-    Description::with_report(changes_without_event(tables), uncaptured, &advice).with_items(tables.clone(), advice)
+    Description::with_report(changes_without_event(&tables), &uncaptured, &advice).with_items(tables, advice)
 }
 
 pub(super) fn changes_missed(tables: &[String]) -> Description {
@@ -38,15 +41,16 @@ fn changes_without_event(tables: &[String]) -> &'static str {
     }
 }
 
-pub(super) fn outdated(problems: &DatabaseProblems) -> Description {
-    let DatabaseProblems { capture_drift, drifted_tables: tables, .. } = problems;
+pub(super) fn outdated(drifted: &[CaptureProblem]) -> Description {
+    let drift = describe_drift(drifted);
+    let tables = list_drift(drifted);
     let headline = if tables.len() > 1 { "Captures are out of date" } else { "A capture is out of date" };
-    let advice = if problems.needs_more_than_refresh {
+    let advice = if drifted.iter().any(|problem| !problem.fault.is_refreshable()) {
         format!("`{}` shows what each table needs.", suggest!(CaptureList))
     } else {
         format!("Run `{}`.", suggest!(CaptureRefresh))
     };
-    Description::new(headline, capture_drift).in_doctor(capture_drift, &advice).with_items(tables.clone(), advice)
+    Description::new(headline, &drift).in_doctor(&drift, &advice).with_items(tables, advice)
 }
 
 pub(super) fn stopped(why: &str) -> Description {

@@ -53,13 +53,9 @@ macro_rules! catalog {
         #[derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
         pub(crate) enum ProblemKind {
             $(#[serde(rename = $name)] $variant,)*
-            /// A value from a newer daemon that this version does not know.
-            #[serde(rename = "unknown", other)]
-            Unknown,
         }
 
         impl ProblemKind {
-            /// The kinds that this version reports.
             pub(crate) const ALL: &[Self] = &[$(Self::$variant,)*];
 
             pub(crate) fn policy(self) -> Policy {
@@ -72,13 +68,6 @@ macro_rules! catalog {
                         doctor: $doctor,
                         tenant: $tenant,
                     },)*
-                    Self::Unknown => Policy {
-                        name: "unknown",
-                        topic: ProblemTopic::Unknown,
-                        status: Some(ProblemLevel::Warn),
-                        doctor: Check::new("daemon"),
-                        tenant: None,
-                    },
                 }
             }
         }

@@ -1,21 +1,28 @@
 //! Describes the problems of the daemon and of its database.
 
 use super::description::Description;
-use crate::status::document::Status;
 use crate::status::supervision::Supervision;
+use crate::telemetry::heartbeat::LoopStatus;
 use crate::telemetry::humanize::{count_with, duration};
 use crate::telemetry::shared_status::ConfigStatus;
+use outboxd_store::sqlite::error::UnreadableRecord;
 use outboxd_store::sqlite::orphaned_wal;
 use outboxd_store::suggest;
+use outboxd_tenants::inspect::SchemaWarning;
 
-pub(super) fn stuck(task: &str, pid: Option<u32>) -> Description {
+pub(super) fn stuck(task: &LoopStatus, pid: Option<u32>) -> Description {
     let log = Supervision::of(pid).log();
     let fix = format!("see {log}; the systemd watchdog restarts the daemon, otherwise restart it manually");
-    Description::with_report("A task of the daemon is stuck", task, &fix)
+    Description::with_report("A task of the daemon is stuck", &task.to_string(), &fix)
 }
 
-pub(super) fn tables_dropped(why: &str) -> Description {
-    Description::with_report("outboxd's tables were dropped", why, &suggest!(DbInit).to_string())
+/// Says which of outboxd's tables were dropped, and how to recreate them.
+pub(in crate::status) fn describe_dropped(tables: &[&'static str]) -> String {
+    SchemaWarning::DroppedTables(tables.to_vec()).to_string()
+}
+
+pub(super) fn tables_dropped(tables: &[&'static str]) -> Description {
+    Description::with_report("outboxd's tables were dropped", &describe_dropped(tables), &suggest!(DbInit).to_string())
 }
 
 pub(super) fn objects_missing(objects: &[String]) -> Description {
@@ -23,14 +30,15 @@ pub(super) fn objects_missing(objects: &[String]) -> Description {
     Description::listing("Some of outboxd's views, triggers or indexes are missing", objects, ", ", &advice)
 }
 
-pub(super) fn state_unreadable(records: &[String]) -> Description {
+pub(super) fn state_unreadable(records: &[UnreadableRecord]) -> Description {
+    let records = Vec::from_iter(records.iter().map(ToString::to_string));
     let advice = "Apply the remedy of each record. Until then, only the work that depends on it is held back.";
-    Description::listing("Some of outboxd's stored state cannot be decoded", records, ". ", advice)
+    Description::listing("Some of outboxd's stored state cannot be decoded", &records, ". ", advice)
 }
 
-pub(super) fn halted(status: &Status) -> Description {
-    let fix = format!("look for the first error in {}", Supervision::of(status.pid).log());
-    Description::with_fix("The daemon has halted", &status.last_error, &fix)
+pub(super) fn halted(error: Option<&str>, pid: Option<u32>) -> Description {
+    let fix = format!("look for the first error in {}", Supervision::of(pid).log());
+    Description::with_fix("The daemon has halted", error.unwrap_or_default(), &fix)
 }
 
 pub(super) fn unwritable(why: &str) -> Description {
@@ -38,8 +46,8 @@ pub(super) fn unwritable(why: &str) -> Description {
     Description::with_fix("The database is not writable", why, fix)
 }
 
-pub(super) fn locked(by: &str, seconds: f64, path: &str) -> Description {
-    let holder = if by.is_empty() { "Another program" } else { by };
+pub(super) fn locked(by: Option<&str>, seconds: f64, path: &str) -> Description {
+    let holder = by.unwrap_or("Another program");
     let held = format!("has held the write lock for {}", duration(seconds));
     let detail = "All other writes are blocked until the lock is released. No events are lost.";
     Description::new(format!("{holder} {held}"), detail)

@@ -1,15 +1,17 @@
 //! Describes the problems of the outbox's events and of the stream.
 
 use super::description::Description;
-use super::facts::ParkedFacts;
 use crate::status::document::PauseEnd;
-use crate::status::document::RelayStatus;
 use crate::telemetry::humanize::{abridged, count, count_with, duration};
-use crate::telemetry::shared_status::{NatsStatus, ReturnedMessages, loss_remedy};
+use crate::telemetry::shared_status::{LiveDatabaseStatus, NatsStatus, ReturnedMessages};
 use outboxd_admin::reports::statistics::{OutboxCounts, Retries};
-use outboxd_event::Millis;
+use outboxd_event::{Millis, time};
+use outboxd_relay::gate::ReportedLoss;
 use outboxd_relay::refill::state_machine::LossKind;
 use outboxd_store::suggest;
+
+/// The parked aggregates that a problem names.
+pub(in crate::status) const NAMED_PARKED: usize = 3;
 
 pub(super) fn nats_unavailable(nats: &NatsStatus) -> Description {
     let (headline, fix) = if nats.connected {
@@ -28,8 +30,38 @@ pub(super) fn relay_blocked(why: &str) -> Description {
     nats_unavailable(&nats).in_list(format!("publishing is blocked: {why}"))
 }
 
-pub(super) fn stream_lost_events(why: &str, kind: LossKind) -> Description {
-    Description::with_fix("The stream has lost events", &format!("the {why}"), &loss_remedy(kind))
+pub(super) fn stream_lost_events(loss: &ReportedLoss) -> Description {
+    let cause = format!("the {}", describe_loss(loss));
+    Description::with_fix("The stream has lost events", &cause, &loss_remedy(loss.kind))
+}
+
+/// Describes the evidence that the stream has lost events.
+pub(crate) fn describe_loss(ReportedLoss { stream, ack, .. }: &ReportedLoss) -> String {
+    let sequence = ack.stream_seq;
+    let when = ack.published_at.map_or(String::new(), |at| format!(" at {}", time::rfc3339(at)));
+    format!("stream {stream} had acknowledged sequence {sequence}{when}, and no longer has that event")
+}
+
+/// Says what to do about events that the stream has lost, and that the daemon does not publish again by itself.
+pub(crate) fn loss_remedy(kind: LossKind) -> String {
+    let repair = suggest!(Verify, "--repair");
+    match kind {
+        LossKind::Certain => {
+            format!(
+                "run `{repair}` to publish them again, after any newer events of their aggregates; the outbox keeps \
+                 them until then; to accept the loss instead, set stream.refill = false, and this report ends once \
+                 they are older than retention.published"
+            )
+        }
+        LossKind::MaybeConsumed => {
+            let replay = suggest!(EventsReplay, "--from", "TIME", "--as-new-msg-id");
+            format!(
+                "the stream removes consumed messages, so only the events that were not consumed yet are lost; run \
+                 `{replay}` with the time of the oldest of those, and expect repeats of any later events that were \
+                 finished; this report ends once that event is published again, or is older than retention.published"
+            )
+        }
+    }
 }
 
 pub(super) fn stream_unchecked(why: &str) -> Description {
@@ -88,11 +120,11 @@ pub(super) fn relay_disabled(seconds: f64) -> Description {
     Description::new(headline, "Set relay.enabled = true in its configuration, and restart the daemon.")
 }
 
-pub(super) fn late(outbox: OutboxCounts, relay: &RelayStatus) -> Description {
+pub(super) fn late(outbox: OutboxCounts, relay: &LiveDatabaseStatus) -> Description {
     let seconds = outbox.oldest_pending_age_seconds;
     let headline = format!("Publishing is behind: the oldest event has been due for {}", duration(seconds));
     let detail = match &relay.rate_limit {
-        _ if relay.is_looking_up => {
+        _ if relay.lookups > 0 => {
             "The relay is searching the stream for events whose acks were lost. The log shows its progress.".into()
         }
         Some(limit) => format!("relay.max_rate allows {limit}."),
@@ -131,10 +163,12 @@ pub(super) fn events_retrying(retries: &Retries) -> Description {
     Description::with_response(waiting_for_retry(retries), &retries.last_error, advice)
 }
 
-pub(super) fn parked(ParkedFacts { aggregates, first }: &ParkedFacts<'_>) -> Description {
-    let headline = format!("NATS is not accepting the events of {}", count(*aggregates, "aggregate"));
-    let named = Vec::from_iter(first.iter().map(|(aggregate, reason)| format!("{aggregate}: {reason}")));
-    let example = first.first().map_or(String::new(), |(aggregate, why)| format!(": {aggregate}, {why}"));
+pub(super) fn parked(live: &LiveDatabaseStatus, shown: usize) -> Description {
+    let aggregates = live.parked_total();
+    let headline = format!("NATS is not accepting the events of {}", count(aggregates, "aggregate"));
+    let mut first = live.parked.iter().flatten().take(shown);
+    let named = Vec::from_iter(first.clone().map(|parked| format!("{}: {}", parked.aggregate, parked.reason)));
+    let example = first.next().map_or(String::new(), |parked| format!(": {}, {}", parked.aggregate, parked.reason));
     let found = format!("{aggregates} waiting to retry an event that NATS rejected or did not answer{example}");
     let fix =
         "allow the NATS user to publish to the subject and make sure that a stream covers it; retries are automatic";

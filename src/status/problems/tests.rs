@@ -4,6 +4,8 @@ mod views;
 mod webhooks;
 
 use super::*;
+use crate::status::document::Status;
+use crate::status::snapshot::Origin;
 use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
 use outboxd_admin::maintenance::check::Level;
 use outboxd_admin::reports::statistics::{ApplicationFile, Damage, DatabaseStats, FileSizes};
@@ -20,7 +22,7 @@ fn fixture() -> (LiveStatus, DatabaseStats) {
 }
 
 fn problem_texts((live, stats): &(LiveStatus, DatabaseStats)) -> Vec<String> {
-    let status = Status::running(live, stats, vec![], 100_000);
+    let status = Status::running(live, stats, 100_000);
     status.troubles.into_iter().map(|problem| problem.text).collect()
 }
 
@@ -36,7 +38,7 @@ fn global_problems_come_before_a_failed_event() {
     fixture.0.process.nats.connected = false;
     fixture.0.process.nats.reason = "connection refused".into();
     assert_eq!(problem_texts(&fixture), ["NATS is unreachable", "1 event failed"], "the outage explains the delay");
-    fixture.0.database.problems.unwritable = "the disk is full".into();
+    fixture.0.database.problems.unwritable = Some("the disk is full".into());
     assert_eq!(problem_texts(&fixture)[..2], ["The database is not writable", "NATS is unreachable"]);
     fixture.0.database.relay_role = RelayRole::Off;
     assert_eq!(problem_texts(&fixture)[1], "Events have been pending for 1m 30s, and this daemon does not publish");
@@ -71,8 +73,11 @@ fn a_small_partition_is_low_only_when_it_is_nearly_full() {
 fn doctor_fails_for_a_nearly_full_disk() {
     let levels = |free: u64| {
         let sizes = FileSizes { disk_free_bytes: Some(free), disk_bytes: Some(1024 * GIB), ..FileSizes::default() };
-        let status = Status::stopped(&DatabaseStats { sizes, ..DatabaseStats::default() }, "");
-        Vec::from_iter(Diagnosis::of_status(&status).iter().map(|found| found.finding.level))
+        let stats = DatabaseStats { sizes, ..DatabaseStats::default() };
+        let diagnosed = Diagnosed::new(&Snapshot::new(Origin::Daemon(&LiveStatus::healthy_leader()), &stats, 0));
+        let mut findings = Vec::new();
+        merge(&mut findings, diagnosed.problems);
+        Vec::from_iter(findings.iter().map(|finding| finding.level))
     };
     assert_eq!(levels(10 * GIB), []);
     assert_eq!(levels(500 << 20), [Level::Fail]);
@@ -101,7 +106,7 @@ fn with_application(shares_disk: bool) -> (LiveStatus, DatabaseStats) {
 fn disk_of_the_application_has_problems_of_its_own() {
     let (mut live, stats) = with_application(false);
     live.database.application_disk_full_at = Some(180_000);
-    let troubles = Status::running(&live, &stats, Vec::new(), 0).troubles;
+    let troubles = Status::running(&live, &stats, 0).troubles;
     let headlines = Vec::from_iter(troubles.iter().map(|trouble| trouble.text.as_str()));
     assert_eq!(headlines, ["The application's disk is nearly full", "The application's disk will be full in 3m"]);
     for trouble in &troubles {
@@ -112,7 +117,7 @@ fn disk_of_the_application_has_problems_of_its_own() {
 #[test]
 fn shared_disk_is_one_problem_that_names_all_files() {
     let (live, stats) = with_application(true);
-    let troubles = Status::running(&live, &stats, Vec::new(), 0).troubles;
+    let troubles = Status::running(&live, &stats, 0).troubles;
     let files = "app.db (900 B), outboxd.db-wal (300 B), outboxd.db (100 B), app.db-journal (20 B)";
     assert!(matches!(&troubles[..], [only] if only.detail.contains(files)), "{troubles:?}");
 }

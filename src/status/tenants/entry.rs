@@ -1,23 +1,20 @@
 //! What is known about one tenant.
 
+use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
 use super::peers::{Peers, Profile};
-use crate::status::document::{PauseEnd, Status, TenantProblem, TenantSummary, TenantWebhook};
-use crate::status::problems::{self, Facts, ParkedFacts, Problem, ProblemKind, TenantFacts, WebhookFacts};
-use crate::telemetry::shared_status::{
-    DatabaseProblems, LiveDatabaseStatus, ParkedAggregate, ReturnedMessages, SharedDatabaseStatus,
-};
-use outboxd_admin::reports::statistics::{Damage, DatabaseStats, OutboxCounts, WebhookBacklog};
+use crate::status::document::{PauseEnd, TenantProblem, TenantSummary, TenantWebhook};
+use crate::status::problems::{self, NAMED_PARKED, Problem, ProblemKind};
+use crate::status::snapshot::{Origin, Scope, Snapshot, TenantFile};
+use crate::telemetry::heartbeat::LoopStatus;
+use crate::telemetry::shared_status::{LiveDatabaseStatus, LiveProblems, SharedDatabaseStatus};
+use outboxd_admin::reports::statistics::{DatabaseStats, OutboxCounts, WebhookBacklog};
 use outboxd_event::{Millis, time};
-use outboxd_relay::refill::state_machine::LossKind;
 use outboxd_store::suggestion::Target;
 use outboxd_tenants::departures;
 use outboxd_tenants::inspect::SchemaWarning;
 use outboxd_tenants::types::Condition;
-
-/// The parked aggregates of a closed file that are remembered by name.
-const REMEMBERED_PARKED: usize = 3;
 
 /// How long a new file may take to get its tables and captures before it is compared with the others.
 pub(crate) const SETUP_TIME: Duration = Duration::from_secs(10);
@@ -29,16 +26,16 @@ pub(super) struct Entry {
     pub(super) reading: Option<Box<Reading>>,
     /// Present while the file is open.
     pub(super) live: Option<SharedDatabaseStatus>,
-    pub(super) remembered: Option<Box<Remembered>>,
+    /// The part of the live status that still matters after the file was closed.
+    pub(super) lasting: Option<Box<LiveDatabaseStatus>>,
     /// When the file was found, unless it is known to be older than [`SETUP_TIME`].
     pub(super) found_at: Option<Instant>,
-    pub(super) is_maintenance_unfinished: bool,
 }
 
 impl Default for Entry {
     fn default() -> Self {
-        let (condition, reading, live, remembered) = Default::default();
-        Self { condition, reading, live, remembered, found_at: Some(Instant::now()), is_maintenance_unfinished: false }
+        let (condition, reading, live, lasting) = Default::default();
+        Self { condition, reading, live, lasting, found_at: Some(Instant::now()) }
     }
 }
 
@@ -49,33 +46,6 @@ pub(super) struct Reading {
     pub(super) stats: DatabaseStats,
     pub(super) warnings: Box<[SchemaWarning]>,
     pub(super) profile: Option<Profile>,
-}
-
-/// The part of the live status that still matters after the file was closed.
-#[derive(Debug, Default, PartialEq)]
-pub(super) struct Remembered {
-    pub(super) last_error: Option<String>,
-    pub(super) parked: Vec<ParkedAggregate>,
-    pub(super) parked_aggregates: u64,
-    stream_lost: String,
-    stream_loss_kind: LossKind,
-    stream_unchecked: String,
-    erased_messages_returned: Option<ReturnedMessages>,
-    relay_blocked: String,
-}
-
-impl Remembered {
-    /// Returns the problems that outlast the opening.
-    pub(super) fn problems(&self) -> DatabaseProblems {
-        let mut problems = DatabaseProblems {
-            stream_unchecked: self.stream_unchecked.clone(),
-            erased_messages_returned: self.erased_messages_returned.clone(),
-            relay_blocked: self.relay_blocked.clone(),
-            ..Default::default()
-        };
-        problems.set_stream_loss(self.stream_lost.clone(), self.stream_loss_kind);
-        problems
-    }
 }
 
 impl Reading {
@@ -106,7 +76,16 @@ impl Reading {
     }
 
     /// Returns the statistics with their ages and pauses as of `now`.
-    pub(super) fn stats_at(&self, now: Millis) -> DatabaseStats {
+    pub(super) fn stats_at(&self, now: Millis) -> Cow<'_, DatabaseStats> {
+        let counts = &self.stats.counts;
+        let changes_with_time = |age: f64, pause: Option<Millis>| age > 0.0 || pause.is_some_and(|until| until <= now);
+        let mut webhooks = counts.webhooks.iter();
+        let is_outdated = changes_with_time(counts.outbox.oldest_pending_age_seconds, counts.paused_until)
+            || webhooks
+                .any(|webhook| changes_with_time(webhook.backlog.oldest_pending_age_seconds, webhook.paused_until));
+        if !is_outdated {
+            return Cow::Borrowed(&self.stats);
+        }
         let mut stats = self.stats.clone();
         stats.counts.outbox = self.outbox(now);
         stats.counts.paused_until = self.paused_until(now);
@@ -114,38 +93,53 @@ impl Reading {
             webhook.backlog = self.backlog(webhook.backlog, now);
             webhook.paused_until.take_if(|until| *until <= now);
         }
-        stats
+        Cow::Owned(stats)
     }
 }
 
 impl Entry {
     /// Records that the file was closed with this status.
     pub(super) fn remember(&mut self, live: &LiveDatabaseStatus) {
-        let remembered = Remembered {
-            last_error: live.last_error.clone().or_else(|| self.remembered.take()?.last_error),
-            parked: live.parked.iter().flatten().take(REMEMBERED_PARKED).cloned().collect(),
-            parked_aggregates: live.parked_aggregates.iter().sum(),
-            stream_lost: live.problems.stream_lost.clone(),
-            stream_loss_kind: live.problems.stream_loss_kind(),
-            stream_unchecked: live.problems.stream_unchecked.clone(),
-            erased_messages_returned: live.problems.erased_messages_returned.clone(),
-            relay_blocked: live.problems.relay_blocked.clone(),
+        let LiveProblems { stream_loss, stream_unchecked, erased_messages_returned, relay_blocked, .. } =
+            live.problems.clone();
+        let mut lasting = LiveDatabaseStatus {
+            last_error: live.last_error.clone().or_else(|| self.lasting.take()?.last_error),
+            problems: LiveProblems {
+                stream_loss,
+                stream_unchecked,
+                erased_messages_returned,
+                relay_blocked,
+                ..LiveProblems::default()
+            },
+            ..LiveDatabaseStatus::default()
         };
-        self.remembered = (remembered != Remembered::default()).then(|| Box::new(remembered));
+        if live.parked_total() > 0 {
+            lasting.parked = vec![live.parked.iter().flatten().take(NAMED_PARKED).cloned().collect()];
+            lasting.parked_aggregates = vec![live.parked_total()];
+        }
+        self.lasting = (lasting != LiveDatabaseStatus::default()).then(|| Box::new(lasting));
     }
 
-    /// Returns the number of parked aggregates and the first of them.
-    pub(super) fn parked(&self) -> Option<(u64, ParkedAggregate)> {
-        match (&self.live, &self.remembered) {
-            (Some(live), _) => live.update(|live| {
-                Some((live.parked_aggregates.iter().sum(), live.parked.iter().flatten().next()?.clone()))
-            }),
-            // An operator may have discarded the events since.
-            (None, Some(closed)) if self.reading.as_ref()?.stats.counts.outbox.pending > 0 => {
-                Some((closed.parked_aggregates, closed.parked.first()?.clone()))
-            }
-            (None, _) => None,
+    /// Returns what the file's actors report, or what is left of that if the file is closed.
+    pub(super) fn database(&self) -> Option<LiveDatabaseStatus> {
+        if let Some(open) = &self.live {
+            return Some(open.snapshot());
         }
+        let mut lasting = self.lasting.as_deref()?.clone();
+        // An operator may have discarded the events since.
+        if self.reading.as_ref().is_none_or(|reading| reading.stats.counts.outbox.pending == 0) {
+            lasting.parked.clear();
+            lasting.parked_aggregates.clear();
+        }
+        Some(lasting)
+    }
+
+    pub(super) fn stuck(&self) -> Vec<LoopStatus> {
+        self.live.as_ref().map(|open| open.loops().stuck()).unwrap_or_default()
+    }
+
+    pub(super) fn stats_at(&self, now: Millis) -> Cow<'_, DatabaseStats> {
+        self.reading.as_ref().map(|reading| reading.stats_at(now)).unwrap_or_default()
     }
 
     pub(super) fn profile(&self) -> Option<&Profile> {
@@ -168,18 +162,17 @@ pub(super) struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
-    fn tenant_facts(self) -> TenantFacts<'a> {
+    fn file(self) -> TenantFile<'a> {
         let Self { name, entry, peers, .. } = self;
         let reading = entry.reading.as_deref();
         let is_set_up = || entry.found_at.is_none_or(|at| at.elapsed() >= SETUP_TIME);
         let missing_captures = entry.profile().map(|profile| peers.missing_captures(profile));
         let first_missing = missing_captures.and_then(<[String]>::first);
-        TenantFacts {
+        TenantFile {
             name,
             capture_options: first_missing.map_or(&[], |table| peers.options(table)),
             condition: &entry.condition,
             warnings: reading.map_or(&[], |reading| &reading.warnings[..]),
-            wal_bytes: reading.map_or(0, |reading| reading.stats.sizes.wal_bytes),
             should_be_initialized: entry.condition == Condition::Uninitialized && peers.expects_tables && is_set_up(),
             missing_captures: missing_captures.filter(|tables| !tables.is_empty() && is_set_up()).unwrap_or_default(),
         }
@@ -188,53 +181,12 @@ impl<'a> Row<'a> {
     /// Calls `judge` with the problems that concern this file rather than the daemon.
     fn with_problems<T>(self, judge: impl FnOnce(&[Problem<'_>]) -> T) -> T {
         let Self { entry, now, .. } = self;
-        let (stuck, (problems, locked_since)): (Vec<String>, (DatabaseProblems, _)) = match &entry.live {
-            Some(open) => (
-                open.loops().stuck().iter().map(ToString::to_string).collect(),
-                Target::for_tenant(self.name)
-                    .enter(|| open.update(|live| (live.described_problems(), live.locked_since))),
-            ),
-            None => (Vec::new(), (entry.remembered.as_deref().map(Remembered::problems).unwrap_or_default(), None)),
-        };
-        let unread = Reading::default();
-        let parked = entry.parked();
-        let reading = entry.reading.as_deref().unwrap_or(&unread);
-        let DatabaseStats { counts, captures, damage, .. } = &reading.stats;
-        let Damage { missing, unreadable } = damage.as_deref().cloned().unwrap_or_default();
-        let unreadable = Vec::from_iter(unreadable.iter().map(ToString::to_string));
-        let webhooks = counts.webhooks.iter().map(|webhook| WebhookFacts {
-            status: None,
-            name: &webhook.name,
-            is_configured: webhook.is_configured,
-            paused_until: webhook.paused_until.filter(|until| *until > now),
-            pause_reason: webhook.pause_reason.as_deref().unwrap_or_default(),
-            backlog: reading.backlog(webhook.backlog, now),
-            retries: webhook.retries.as_deref(),
-        });
-        let facts = Facts {
-            status: None,
-            tenant: Some(self.tenant_facts()),
-            stuck: &stuck,
-            problems: &problems,
-            locked_seconds: locked_since.map_or(0.0, |since: Millis| (now - since) as f64 / 1000.0),
-            missing_objects: &missing,
-            unreadable_records: &unreadable,
-            is_maintenance_unfinished: entry.is_maintenance_unfinished,
-            has_stream: !counts.is_summarizing,
-            paused_until: reading.paused_until(now),
-            outbox: reading.outbox(now),
-            retries: counts.retries.as_deref(),
-            parked: parked.as_ref().map_or_else(ParkedFacts::default, |(aggregates, first)| ParkedFacts {
-                aggregates: *aggregates,
-                first: vec![(first.aggregate.as_str(), first.reason.as_str())],
-            }),
-            missed: captures.missed(),
-            erased_rows: captures.erased_rows(),
-            skipped: &captures.skipped,
-            is_resync_due: captures.is_resync_due,
-            webhooks: webhooks.collect(),
-        };
-        let mut found = problems::find(&facts);
+        let database = entry.database().unwrap_or_default();
+        let stats = entry.stats_at(now);
+        let stuck = entry.stuck();
+        let scope = Scope::Tenant(self.file(), None);
+        let snapshot = Snapshot { stuck: &stuck, scope, ..Snapshot::new(Origin::Row(&database), &stats, now) };
+        let mut found = problems::find(&snapshot);
         found.retain(|problem| class(problem.kind()).is_some());
         found.sort_by_key(|problem| class(problem.kind()));
         judge(&found)
@@ -273,15 +225,17 @@ impl<'a> Row<'a> {
         }
     }
 
-    /// Adds the tenant, and the problems that only its row shows, to the status of its file.
-    pub(super) fn complete(self, mut status: Status) -> Status {
-        status.tenant = Some(self.summary());
+    /// Builds a view of the tenant from the snapshot of its file.
+    pub(super) fn view<T>(self, file: Snapshot<'_>, view: fn(&Snapshot<'_>) -> T) -> T {
         // Whoever asks about this very file wants to know why it is left alone.
-        let tenant = Some(TenantFacts { should_be_initialized: true, ..self.tenant_facts() });
-        let facts = Facts { tenant, ..Facts::from(&status) };
-        let troubles = Target::for_tenant(self.name).enter(|| problems::list_of(&facts));
-        Status { troubles, ..status }
+        let tenant = TenantFile { should_be_initialized: true, ..self.file() };
+        view(&Snapshot { scope: Scope::Tenant(tenant, Some(&self.summary())), ..file })
     }
+}
+
+/// Returns the condition of a file that no daemon serves.
+pub(crate) fn closed_condition(stats: &DatabaseStats) -> Condition {
+    if stats.counts.outbox.pending > 0 { Condition::Waiting } else { Condition::Idle }
 }
 
 pub(super) fn class(kind: ProblemKind) -> Option<TenantProblem> {

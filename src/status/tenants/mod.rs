@@ -13,5 +13,5 @@ mod table;
 mod tests;
 mod totals;
 
-pub(crate) use entry::SETUP_TIME;
+pub(crate) use entry::{SETUP_TIME, closed_condition};
 pub(crate) use table::TenantTable;

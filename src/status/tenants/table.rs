@@ -11,8 +11,9 @@ use super::peers::Peers;
 use super::totals;
 use crate::database::directory_watcher::WatcherStatus;
 use crate::ports::Clock;
-use crate::status::document::{Status, TenantList, TenantProblem, TenantsStatus};
+use crate::status::document::{TenantList, TenantProblem, TenantsStatus};
 use crate::status::problems::ProblemKind;
+use crate::status::snapshot::{Origin, Snapshot};
 use crate::status::stats::StatsReader;
 use crate::telemetry::shared_status::{
     DatabasePhase, LiveDatabaseStatus, LiveStatus, LiveTenants, LiveWebhookStatus, ParkedAggregate,
@@ -20,7 +21,6 @@ use crate::telemetry::shared_status::{
 };
 use outboxd_admin::reports::statistics::{DatabaseStats, WebhookCounts};
 use outboxd_event::Millis;
-use outboxd_store::suggestion::Target;
 use outboxd_tenants::inspect::SchemaWarning;
 use outboxd_tenants::pattern::TenantPattern;
 use outboxd_tenants::types::{Condition, TenantName};
@@ -62,7 +62,7 @@ impl TenantTable {
         tenants.is_compared &= ![&entry.condition, &condition].contains(&&Condition::Uninitialized);
         if condition == Condition::Uninitialized {
             entry.reading = None;
-            entry.remembered = None;
+            entry.lasting = None;
         }
         entry.condition = condition;
     }
@@ -96,7 +96,7 @@ impl TenantTable {
     /// Records that a tenant's maintenance was interrupted, and that no daemon is there to finish it.
     pub(crate) fn set_maintenance_unfinished(&self, name: &str) {
         if let Some(entry) = self.0.lock().entries.get_mut(name) {
-            entry.is_maintenance_unfinished = true;
+            entry.lasting.get_or_insert_default().is_maintenance_unfinished = true;
         }
     }
 
@@ -205,12 +205,12 @@ impl TenantTable {
         counts
     }
 
-    /// Adds what the table knows about a tenant to the status of its file.
-    pub(crate) fn complete_status(&self, name: &str, status: Status, now: Millis) -> Status {
+    /// Builds a view from the snapshot of a tenant's file, and from what the table knows about the tenant.
+    pub(crate) fn view_of_file<T>(&self, name: &str, file: Snapshot<'_>, view: fn(&Snapshot<'_>) -> T) -> T {
         let tenants = self.compared();
         match tenants.entries.get(name) {
-            Some(entry) => Row { name, entry, peers: &tenants.peers, now }.complete(status),
-            None => status,
+            Some(entry) => Row { name, entry, peers: &tenants.peers, now: file.now }.view(file, view),
+            None => view(&file),
         }
     }
 
@@ -223,18 +223,15 @@ impl TenantTable {
         total.last_error = total.last_error.take().or_else(|| tenants.last_error.clone());
         for (name, entry) in &tenants.entries {
             readings += u64::from(entry.reading.is_some());
-            if let Some((count, first)) = entry.parked() {
-                parked_aggregates += count;
-                if parked.len() < PARKED {
-                    parked
-                        .push(ParkedAggregate { aggregate: format!("{} of tenant {name}", first.aggregate), ..first });
-                }
+            let Some(file) = entry.database() else { continue };
+            parked_aggregates += file.parked_total();
+            if let Some(first) = file.parked.iter().flatten().next().filter(|_| parked.len() < PARKED) {
+                let aggregate = format!("{} of tenant {name}", first.aggregate);
+                parked.push(ParkedAggregate { aggregate, ..first.clone() });
             }
-            if let Some(status) = &entry.live {
-                status.update(|live| {
-                    total.publish_mode = live.publish_mode.or(total.publish_mode);
-                    total.last_error = last_error(name, live).or(total.last_error.take());
-                });
+            if entry.live.is_some() {
+                total.publish_mode = file.publish_mode.or(total.publish_mode);
+                total.last_error = last_error(name, &file).or(total.last_error.take());
             }
         }
         total.parked = vec![parked];
@@ -247,38 +244,31 @@ impl TenantTable {
         total.tenants = Some(live);
     }
 
-    /// Returns the status of one tenant. `live` has the state that all tenants share.
-    pub(crate) fn status_of(
+    /// Builds a view of one tenant of a daemon. `live` has the state that all tenants share.
+    pub(crate) fn view_of_tenant<T>(
         &self,
         name: &str,
         pattern: &TenantPattern,
         mut live: LiveStatus,
         now: Millis,
-    ) -> Option<Status> {
+        view: fn(&Snapshot<'_>) -> T,
+    ) -> Option<T> {
         let tenants = self.0.lock();
         let entry = tenants.entries.get(name)?;
-        let stats = entry.reading.as_ref().map(|reading| reading.stats_at(now)).unwrap_or_default();
-        let mut stuck = Vec::new();
+        let stats = entry.stats_at(now).into_owned();
+        let stuck = entry.stuck();
         let database = &mut live.database;
         // The role, the phase and the connection of a file that has just been opened say nothing about the tenant.
-        if let Some(status) = &entry.live {
-            let open = status.snapshot();
-            let problems = Target::for_tenant(name).enter(|| open.described_problems());
-            let LiveDatabaseStatus { locked_since, parked, parked_aggregates, last_error, .. } = open;
-            database.problems = problems;
-            database.locked_since = locked_since;
-            database.last_error = last_error;
-            database.parked = parked;
-            database.parked_aggregates = parked_aggregates;
-            stuck.extend(status.loops().stuck().iter().map(ToString::to_string));
-        } else if let Some(closed) = &entry.remembered {
-            database.problems = closed.problems();
-            if entry.parked().is_some() {
-                database.parked = vec![closed.parked.clone()];
-                database.parked_aggregates = vec![closed.parked_aggregates];
-            }
+        if let Some(file) = entry.database() {
+            database.problems = file.problems;
+            database.captures = file.captures;
+            database.missed_changes = file.missed_changes;
+            database.dropped_tables = file.dropped_tables;
+            database.locked_since = file.locked_since;
+            database.parked = file.parked;
+            database.parked_aggregates = file.parked_aggregates;
+            database.last_error = file.last_error.or_else(|| entry.lasting.as_ref()?.last_error.clone());
         }
-        database.last_error = database.last_error.take().or_else(|| entry.remembered.as_ref()?.last_error.clone());
         if database.phase == DatabasePhase::Running && stats.counts.paused_until.is_some() {
             database.phase = DatabasePhase::Paused;
         }
@@ -286,8 +276,8 @@ impl TenantTable {
         drop(tenants);
         let stats = DatabaseStats { path: pattern.path(name).display().to_string().into(), ..stats };
         let stats = totals::with_disk(stats, pattern.root());
-        let status = Target::for_tenant(name).enter(|| Status::running(&live, &stats, stuck, now));
-        Some(self.complete_status(name, status, now))
+        let file = Snapshot { stuck: &stuck, ..Snapshot::new(Origin::Daemon(&live), &stats, now) };
+        Some(self.view_of_file(name, file, view))
     }
 
     /// Locks the table for a query that judges tenants, and compares them anew if one has changed.

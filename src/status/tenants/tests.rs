@@ -7,6 +7,7 @@ use super::entry::{Entry, Reading};
 use crate::control::socket;
 use crate::status::document::{Status, TenantProblem, TenantState};
 use crate::status::problems::ProblemLevel;
+use crate::status::snapshot::{Origin, Scope, Snapshot};
 use crate::telemetry::shared_status::{
     DaemonState, LiveStatus, LiveWebhookStatus, ParkedAggregate, SharedDatabaseStatus, WebhookState,
 };
@@ -36,7 +37,9 @@ fn daemon() -> LiveStatus {
 fn status(table: &TenantTable, now: Millis) -> Status {
     let mut live = daemon();
     table.add_live_totals(&mut live.database, now);
-    Status::running(&live, &table.totals(&pattern(), now), Vec::new(), now).with_tenants(table.status(now))
+    let totals = table.totals(&pattern(), now);
+    let scope = Scope::AllTenants(&table.status(now));
+    Status::new(&Snapshot { scope, ..Snapshot::new(Origin::Daemon(&live), &totals, now) })
 }
 
 fn problems(status: &Status) -> Vec<&str> {
@@ -142,13 +145,13 @@ fn errors_and_parked_aggregates_outlast_the_open_file() {
     });
     let all = status(&table, 0);
     assert_eq!((all.last_error.as_str(), all.outbox.parked_aggregates), ("tenant a: disk I/O error", 4));
-    let one = table.status_of("a", &pattern(), daemon(), 0).unwrap();
+    let one = table.view_of_tenant("a", &pattern(), daemon(), 0, Status::new).unwrap();
     assert_eq!((one.last_error.as_str(), one.outbox.parked_aggregates), ("disk I/O error", 4));
     assert_eq!(one.database.path, "/srv/tenants/a.db");
     assert_eq!(one.tenant.map(|a| (a.state, a.problem)), Some((TenantState::Idle, Some(TenantProblem::Rejected))));
     open_and_close(&table, "a", |_| ());
     assert_eq!(status(&table, 0).outbox.parked_aggregates, 0);
-    assert_eq!(table.status_of("b", &pattern(), daemon(), 0), None);
+    assert_eq!(table.view_of_tenant("b", &pattern(), daemon(), 0, Status::new), None);
 }
 
 #[test]

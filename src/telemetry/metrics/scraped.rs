@@ -35,12 +35,12 @@ const FLAGS: MetricTable<fn(&LiveStatus) -> bool> = &[
         live.database.inbox_connected()
     }),
     ("db_unwritable", "1 while the database is not writable, for example because the disk is full", |live| {
-        !live.database.problems.unwritable.is_empty()
+        live.database.problems.unwritable.is_some()
     }),
     (
         "capture_incomplete",
         "1 while changes to a captured table produce no events, and for an hour afterwards",
-        |live| !live.database.described_problems().uncaptured.is_empty(),
+        |live| live.database.has_uncaptured_changes(),
     ),
     ("config_last_reload_successful", "0 after a rejected reload, until one is accepted", |live| {
         live.process.config.last_reload != LastReload::Rejected

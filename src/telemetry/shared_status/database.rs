@@ -13,15 +13,14 @@ use super::LiveTenants;
 use crate::telemetry::attempts::AttemptLog;
 use crate::telemetry::heartbeat::LoopMonitor;
 use outboxd_admin::reports::statistics::Retries;
-use outboxd_capture::external::admin::read_only::Unattended;
+use outboxd_capture::external::admin::report::Backlog;
 use outboxd_capture::inline::backfill::missed::MissedChanges;
 use outboxd_capture::inline::health::CaptureHealth;
 use outboxd_event::Millis;
 use outboxd_event::jetstream::types::ConnectionState;
+use outboxd_inbox::commands::browse::WaitingTotals;
+use outboxd_relay::gate::ReportedLoss;
 use outboxd_relay::publisher::batch_tuner::PublishMode;
-use outboxd_relay::refill::state_machine::LossKind;
-use outboxd_store::suggest;
-use outboxd_tenants::inspect::SchemaWarning;
 use outboxd_tenants::types::TenantName;
 
 /// The lifecycle phase of a database in the daemon.
@@ -58,9 +57,6 @@ pub enum RelayRole {
     Active,
     /// Another daemon is the leader.
     Standby,
-    /// A value from a newer daemon that this version does not know.
-    #[serde(other)]
-    Unknown,
 }
 
 impl fmt::Display for RelayRole {
@@ -109,6 +105,11 @@ pub struct ConsumerStatus {
 }
 
 impl ConsumerStatus {
+    /// Returns the waiting events, without the dead letters that [`Self::waiting`] includes.
+    pub(crate) fn waiting_events(&self, totals: &WaitingTotals) -> u64 {
+        self.waiting.min(totals.events)
+    }
+
     pub(crate) fn start(&mut self) {
         self.state = ConsumerState::Starting;
         self.reason = "not connected yet".into();
@@ -144,9 +145,8 @@ pub enum ConsumerState {
     Failing,
     /// It applies nothing until an operator acts, because it could skip or repeat events with its settings.
     Refused,
-    /// It is not running, or the daemon is of another version.
+    /// It is not running.
     #[default]
-    #[serde(other)]
     Unknown,
 }
 
@@ -208,78 +208,33 @@ impl Verdicts {
     }
 }
 
-/// Descriptions of problems with the database. An empty string means that there is no such problem.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct DatabaseProblems {
-    /// The process that holds the write lock, if known, for example `process 4711 (sqlite3)`.
-    pub locked_by: String,
-    /// Why the database is not writable.
-    pub unwritable: String,
-    /// Which of outboxd's tables were dropped, and how to recreate them.
-    pub dropped: String,
+/// What keeps the actors of a database from their work. Each text is the reason that an actor has given.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct LiveProblems {
+    /// The process that holds the write lock, such as `process 4711 (sqlite3)`.
+    pub locked_by: Option<String>,
+    pub unwritable: Option<String>,
     /// Why the WAL is large and cannot be truncated.
-    pub wal_kept: String,
-    /// Which file the daemon stays on, because `database.path` names none. Absent if the path names a file.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub path_missing: String,
-    /// Why the daemon takes the database for a copy, and neither publishes nor applies events. Absent if it does not.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub source_taken: String,
-    /// The evidence that the stream has lost events that it acknowledged. Absent if there is no sign of that.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub stream_lost: String,
-    /// Whether consumers may have finished the lost events, because the stream removes what they acknowledge.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub stream_lost_is_queue: bool,
-    /// Which safety checks the relay has skipped because the server refuses to read the stream. Absent if it has skipped
-    /// none.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub stream_unchecked: String,
-    /// The erased messages that the stream has again, and that the daemon cannot delete. Absent if there are none.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wal_kept: Option<String>,
+    /// Which file the daemon stays on, because `database.path` names none.
+    pub path_missing: Option<String>,
+    /// Why the daemon takes the database for a copy.
+    pub source_taken: Option<String>,
+    pub stream_loss: Option<ReportedLoss>,
+    /// Which safety checks the relay has skipped because the server refuses to read the stream.
+    pub stream_unchecked: Option<String>,
     pub erased_messages_returned: Option<ReturnedMessages>,
-    /// Why this database may not use a working connection to NATS. Known only inside the daemon, for its tenants.
-    #[serde(skip)]
-    pub relay_blocked: String,
-    /// Changes to captured tables that have no event.
-    pub uncaptured: String,
-    /// Captured tables that have changed and that the daemon may not update (`capture.restore = false`).
-    pub capture_drift: String,
-    /// A line for each of the first few tables in `uncaptured`. Known only inside the daemon.
-    #[serde(skip)]
-    pub uncaptured_tables: Vec<String>,
-    /// The same for `capture_drift`.
-    #[serde(skip)]
-    pub drifted_tables: Vec<String>,
-    /// Whether one of those is known to need another remedy than a refresh.
-    #[serde(skip)]
-    pub needs_more_than_refresh: bool,
-    /// Whether `uncaptured` is known to describe only broken captures, and no missed changes.
-    #[serde(skip)]
-    pub omits_missed_changes: bool,
+    /// Why this database may not use a working connection to NATS.
+    pub relay_blocked: Option<String>,
 }
 
 /// Erased messages that a restore of the stream has brought back.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct ReturnedMessages {
     /// Up to 100 of their aggregates, as `TYPE/ID`.
     pub aggregates: Vec<String>,
     /// Why the daemon cannot delete the messages.
     pub error: String,
-}
-
-impl DatabaseProblems {
-    /// An empty `why` ends the report.
-    pub(crate) fn set_stream_loss(&mut self, why: String, kind: LossKind) {
-        self.stream_lost = why;
-        self.stream_lost_is_queue = kind == LossKind::MaybeConsumed;
-    }
-
-    pub(crate) fn stream_loss_kind(&self) -> LossKind {
-        if self.stream_lost_is_queue { LossKind::MaybeConsumed } else { LossKind::Certain }
-    }
 }
 
 /// The change log in the application's file, as its reader sees it.
@@ -320,13 +275,19 @@ pub struct CaptureLog {
     pub has_ignored_events: bool,
 }
 
-impl From<Unattended> for CaptureLog {
-    fn from(found: Unattended) -> Self {
-        Self { has_unused_triggers: found.has_triggers, has_ignored_events: found.has_custom_events, ..Self::default() }
-    }
-}
-
 impl CaptureLog {
+    /// `is_served` says whether a daemon serves the outbox in the application's file. It is called only if necessary.
+    pub(crate) fn new(backlog: Backlog, is_served: impl FnOnce() -> bool) -> Self {
+        Self {
+            unread: backlog.unread_rows().unwrap_or(backlog.emit.unread),
+            custom_rows: backlog.emit.rows,
+            is_stranded: backlog.has_pending_outbox && !is_served(),
+            has_unused_triggers: backlog.unattended.has_triggers,
+            has_ignored_events: backlog.unattended.has_custom_events,
+            ..Self::default()
+        }
+    }
+
     /// Describes [`Self::awaits_first_pass`].
     pub(crate) const FIRST_PASS: &str =
         "the capture of newly declared tables and queries has not begun, and begins once they have been read";
@@ -396,12 +357,13 @@ pub struct LiveDatabaseStatus {
     pub webhooks: BTreeMap<String, LiveWebhookStatus>,
     /// The scheme, host and port of each webhook in this daemon's configuration, by name.
     pub webhook_urls: BTreeMap<String, String>,
-    /// Those of captures and dropped tables are in the next fields. See [`Self::described_problems`].
-    pub problems: DatabaseProblems,
+    pub problems: LiveProblems,
     pub captures: CaptureHealth,
     /// Those of the last hour.
     pub missed_changes: Vec<MissedChanges>,
     pub dropped_tables: Vec<&'static str>,
+    /// Set only without a daemon, because a daemon finishes the maintenance before it does anything else.
+    pub is_maintenance_unfinished: bool,
     /// Present while this daemon is responsible for the change log of an external capture.
     pub capture_log: Option<CaptureLog>,
     /// Since when another process has held the write lock.
@@ -416,14 +378,14 @@ pub struct LiveDatabaseStatus {
 }
 
 impl LiveDatabaseStatus {
-    /// Returns all problems as text, whose suggested commands are those for the current target.
-    pub(crate) fn described_problems(&self) -> DatabaseProblems {
-        let mut problems = self.problems.clone();
-        problems.describe_captures(&self.captures, &self.missed_changes);
-        if !self.dropped_tables.is_empty() {
-            problems.dropped = SchemaWarning::DroppedTables(self.dropped_tables.clone()).to_string();
-        }
-        problems
+    /// Returns whether a capture is broken, or has missed changes in the last hour.
+    pub(crate) fn has_uncaptured_changes(&self) -> bool {
+        !self.captures.broken.is_empty() || !self.missed_changes.is_empty()
+    }
+
+    /// Returns the number of parked aggregates of all publishers.
+    pub(crate) fn parked_total(&self) -> u64 {
+        self.parked_aggregates.iter().sum()
     }
 
     /// Returns whether there is at least one inbox and all are connected.
@@ -459,28 +421,6 @@ impl LiveDatabaseStatus {
     /// Like [`Self::disk_full_in`], for the application's disk if that is another one.
     pub(crate) fn application_disk_full_in(&self, now: Millis) -> Option<f64> {
         self.application_disk_full_at.map(|at| seconds_until(at, now))
-    }
-}
-
-/// Says what to do about events that the stream has lost, and that the daemon does not publish again by itself.
-pub(crate) fn loss_remedy(kind: LossKind) -> String {
-    let repair = suggest!(Verify, "--repair");
-    match kind {
-        LossKind::Certain => {
-            format!(
-                "run `{repair}` to publish them again, after any newer events of their aggregates; the outbox keeps \
-                 them until then; to accept the loss instead, set stream.refill = false, and this report ends once \
-                 they are older than retention.published"
-            )
-        }
-        LossKind::MaybeConsumed => {
-            let replay = suggest!(EventsReplay, "--from", "TIME", "--as-new-msg-id");
-            format!(
-                "the stream removes consumed messages, so only the events that were not consumed yet are lost; run \
-                 `{replay}` with the time of the oldest of those, and expect repeats of any later events that were \
-                 finished; this report ends once that event is published again, or is older than retention.published"
-            )
-        }
     }
 }
 
@@ -630,7 +570,7 @@ mod tests {
             status.relay_role = RelayRole::Active;
             status.locked_since = Some(1);
             status.disk_full_at = Some(2);
-            status.problems.locked_by = "process 7".into();
+            status.problems.locked_by = Some("process 7".into());
             status.parked_aggregates = vec![3];
         });
         shared.reset(DatabasePhase::Maintenance);

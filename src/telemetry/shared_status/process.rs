@@ -9,12 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::telemetry::heartbeat::LoopMonitor;
 use crate::telemetry::request_log::RequestLogs;
+use outboxd_event::Millis;
 use outboxd_event::jetstream::types::{ConnectionState, Outage};
-use outboxd_event::{Millis, time};
 
 /// The state of the relay's NATS connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub(crate) struct NatsStatus {
     /// False if the daemon runs without a broker. The other fields then keep their defaults.
     pub enabled: bool,
@@ -39,7 +38,7 @@ impl NatsStatus {
 }
 
 impl Default for NatsStatus {
-    /// NATS is enabled by default, because the status of earlier releases has no such field.
+    /// NATS is enabled by default, as in the configuration.
     fn default() -> Self {
         let (reason, server) = Default::default();
         Self { enabled: true, connected: false, connecting: false, reason, since: None, server, reconnects: 0 }
@@ -54,7 +53,6 @@ pub(crate) struct ConfigStatus {
     /// A hash of the effective values, including those from variables and flags.
     pub digest: String,
     /// A hash of the values in the configuration file alone. Empty without a file, and null if no daemon is running.
-    #[serde(default)]
     pub file_digest: Option<String>,
     /// The result of the last reload.
     pub last_reload: LastReload,
@@ -83,9 +81,6 @@ pub(crate) enum LastReload {
     /// The configuration was accepted, whether or not it had changed.
     Ok,
     Rejected,
-    /// A value from a newer daemon that this version does not know.
-    #[serde(other)]
-    Unknown,
 }
 
 impl fmt::Display for LastReload {
@@ -100,7 +95,10 @@ pub(crate) struct LiveProcessStatus {
     pub started_at: Millis,
     /// A graceful shutdown has begun.
     pub is_draining: bool,
+    /// [`LiveStatus::nats`](super::LiveStatus::nats) adds `since`.
     pub nats: NatsStatus,
+    /// When the current outage began or, if publishing works, when the connection was established.
+    pub nats_since: Option<Millis>,
     /// The first attempt to connect to NATS has not ended yet.
     pub is_connecting: bool,
     /// The generation of the last working connection.
@@ -119,7 +117,7 @@ impl LiveProcessStatus {
     pub(crate) fn record_connection_state(&mut self, state: &ConnectionState, now: Millis) {
         self.nats.connected = state.is_connected();
         self.is_connecting = state.is_connecting();
-        let mut is_new = self.nats.since.is_none();
+        let mut is_new = self.nats_since.is_none();
         if let ConnectionState::Up { generation, capabilities, .. } = state {
             let previous = self.nats_generation.replace(*generation);
             // A reload can replace the connection without an outage.
@@ -131,10 +129,10 @@ impl LiveProcessStatus {
             self.max_message_bytes = Some(capabilities.max_message_bytes);
         }
         if let Some(Outage { since, reason }) = state.outage() {
-            self.nats.since = Some(time::rfc3339(since));
+            self.nats_since = Some(since);
             self.nats.reason = reason;
         } else if is_new || !self.nats.reason.is_empty() {
-            self.nats.since = Some(time::rfc3339(now));
+            self.nats_since = Some(now);
             self.nats.reason = String::new();
         }
     }
@@ -201,11 +199,7 @@ pub(super) mod tests {
         let outage = |since, reason: &str| Outage { since, reason: reason.into() };
         let mut since = |state: ConnectionState, now| {
             status.record_connection_state(&state, now);
-            (
-                status.nats.connected,
-                status.nats.since.as_deref().and_then(time::parse).unwrap(),
-                status.nats.reason.clone(),
-            )
+            (status.nats.connected, status.nats_since.unwrap(), status.nats.reason.clone())
         };
         let none = String::new();
         assert_eq!(

@@ -7,7 +7,6 @@ use crate::telemetry::humanize::count;
 
 /// The number of tenants in each state, and of those with a symptom that any state can have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct TenantCounts {
     /// Every file that matches the pattern.
     pub total: u64,
@@ -49,7 +48,7 @@ pub struct LiveTenants {
 
 impl LiveTenants {
     /// Returns a phrase such as `1000 tenants, 5 not served (a, b, c, ...)`.
-    pub(super) fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         let total = count(self.counts.total, "tenant");
         let rest = if self.counts.failed > self.failed_names.len() as u64 { ", ..." } else { "" };
         match self.counts.failed {

@@ -24,13 +24,9 @@ pub(crate) enum WebhookState {
     Stopped,
     /// The webhook is no longer configured, but still has its position and deliveries.
     Removed,
-    /// A value from a newer daemon that this version does not know.
-    #[serde(other)]
-    Unknown,
 }
 
 impl WebhookState {
-    /// The states that this version reports.
     pub(crate) const ALL: [Self; 6] =
         [Self::Active, Self::Outage, Self::Paused, Self::Standby, Self::Stopped, Self::Removed];
 
@@ -44,7 +40,7 @@ impl WebhookState {
             RelayRole::Active if has_outage => Self::Outage,
             RelayRole::Active => Self::Active,
             RelayRole::Standby => Self::Standby,
-            RelayRole::Off | RelayRole::Starting | RelayRole::Unknown => Self::Stopped,
+            RelayRole::Off | RelayRole::Starting => Self::Stopped,
         }
     }
 }

@@ -2,12 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::time::Duration;
 
 use serde::Deserialize;
 
 use crate::status::document::{Status, TenantsStatus};
-use crate::status::problems::{self, Diagnosis, ProblemKind, ProblemLevel, gauges, merge};
+use crate::status::problems::{Diagnosed, Gauge, ProblemKind, ProblemLevel, gauges, merge};
+use crate::status::snapshot::{Origin, Scope, Snapshot};
 use crate::status::tenants::TenantTable;
+use crate::telemetry::heartbeat::LoopStatus;
 use crate::telemetry::shared_status::{
     CaptureLog, ConsumerState, ConsumerStatus, DatabasePhase, LastReload, LiveStatus, LiveWebhookStatus,
     ParkedAggregate, RelayRole, SharedDatabaseStatus,
@@ -19,9 +22,13 @@ use outboxd_admin::reports::statistics::{
 use outboxd_capture::declared::SkippedTable;
 use outboxd_capture::external::admin::report::{ExternalCaptures, TableVerification};
 use outboxd_capture::external::emit::report::EmitTableStatus;
+use outboxd_capture::inline::health::{CaptureFault, CaptureProblem};
 use outboxd_copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_event::Millis;
 use outboxd_inbox::store::replay::ReplayStatus;
+use outboxd_relay::gate::ReportedLoss;
+use outboxd_relay::refill::state_machine::LossKind;
+use outboxd_store::outbox::lost_events::Ack;
 use outboxd_store::sqlite::error::UnreadableRecord;
 use outboxd_tenants::inspect::SchemaWarning;
 use outboxd_tenants::pattern::TenantPattern;
@@ -36,7 +43,6 @@ struct Scene {
     condition: Condition,
     warnings: Vec<SchemaWarning>,
     is_stuck: bool,
-    is_unfinished: bool,
     is_polled: bool,
 }
 
@@ -47,7 +53,7 @@ impl Scene {
         let live = LiveStatus::healthy_leader();
         let condition = Condition::Active;
         let warnings = Vec::new();
-        Self { live, stats, condition, warnings, is_stuck: false, is_unfinished: false, is_polled: false }
+        Self { live, stats, condition, warnings, is_stuck: false, is_polled: false }
     }
 
     /// Returns a scene with this problem. A new kind does not compile until it has one.
@@ -57,6 +63,7 @@ impl Scene {
         let Self { live: LiveStatus { process, database }, stats, condition, .. } = &mut scene;
         let counts = &mut stats.counts;
         let why = || "why".to_owned();
+        let differing = || vec![CaptureProblem { table: "orders".into(), fault: CaptureFault::Differs(Vec::new()) }];
         let retries =
             |events| Some(Box::new(Retries { events, since_accepted: events, lasting: true, ..Default::default() }));
         match kind {
@@ -68,18 +75,22 @@ impl Scene {
                     vec![UnreadableRecord { record: why(), why: why(), remedy: why() }]
             }
             Halted => database.phase = DatabasePhase::Halted,
-            Unwritable => database.problems.unwritable = why(),
+            Unwritable => database.problems.unwritable = Some(why()),
             Locked => database.locked_since = Some(NOW - 2_000),
             LockedLong => database.locked_since = Some(NOW - 40_000),
             NatsUnavailable => {
                 process.nats.connected = false;
                 process.nats.reason = why();
                 // A tenant has this problem only if its own events wait.
-                database.problems.relay_blocked = why();
+                database.problems.relay_blocked = Some(why());
                 counts.outbox.pending = 1;
             }
-            StreamLostEvents => database.problems.stream_lost = why(),
-            StreamUnchecked => database.problems.stream_unchecked = why(),
+            StreamLostEvents => {
+                let ack = Ack { seq: 1, event_id: "e".into(), stream_seq: 1, published_at: None };
+                database.problems.stream_loss =
+                    Some(ReportedLoss { stream: "EVENTS".into(), ack, kind: LossKind::Certain })
+            }
+            StreamUnchecked => database.problems.stream_unchecked = Some(why()),
             ErasedMessagesReturned => {
                 let aggregates = vec!["users/42".into()];
                 let returned = crate::telemetry::shared_status::ReturnedMessages { aggregates, error: why() };
@@ -87,17 +98,17 @@ impl Scene {
             }
             DiskLow => stats.sizes.disk_free_bytes = Some(1),
             DiskFilling => database.disk_full_at = Some(NOW + 180_000),
-            PathMissing => database.problems.path_missing = why(),
-            WalKept => database.problems.wal_kept = why(),
+            PathMissing => database.problems.path_missing = Some(why()),
+            WalKept => database.problems.wal_kept = Some(why()),
             WalOrphaned => stats.orphaned_wals = ["a.db.replaced-1-wal".into()].into(),
             Maintenance => database.phase = DatabasePhase::Maintenance,
-            MaintenanceUnfinished => scene.is_unfinished = true,
+            MaintenanceUnfinished => database.is_maintenance_unfinished = true,
             Paused => {
                 database.phase = DatabasePhase::Paused;
                 counts.paused_until = Some(Millis::MAX);
             }
             ReloadRejected => process.config.last_reload = LastReload::Rejected,
-            SourceTaken => database.problems.source_taken = why(),
+            SourceTaken => database.problems.source_taken = Some(why()),
             SourceShared => database.duplicate_source_host = Some("twin".into()),
             RelayDisabled => {
                 database.relay_role = RelayRole::Off;
@@ -114,7 +125,7 @@ impl Scene {
                 database.parked = vec![vec![ParkedAggregate { aggregate: "order/1".into(), since: 0, reason: why() }]];
                 database.parked_aggregates = vec![1];
             }
-            ChangesUncaptured => database.problems.uncaptured = why(),
+            ChangesUncaptured => database.captures.broken = differing(),
             ChangesMissed => stats.captures.unsent.get_or_insert_default().missed = vec!["orders".into()],
             CaptureStopped => database.capture_log = Some(CaptureLog { problem: why(), ..Default::default() }),
             CaptureWriteOverdue => {
@@ -128,7 +139,7 @@ impl Scene {
             EmitIgnored => database.capture_log = Some(CaptureLog { has_ignored_events: true, ..Default::default() }),
             CaptureBehind => database.capture_log = Some(CaptureLog { unread: 1 << 20, ..Default::default() }),
             TablesSkipped => stats.captures.skipped = [SkippedTable { is_problem: true, ..Default::default() }].into(),
-            CaptureOutdated => database.problems.capture_drift = why(),
+            CaptureOutdated => database.captures.drifted = differing(),
             InboxDisconnected => {
                 database.inboxes = vec![ConsumerStatus { state: ConsumerState::Failing, ..Default::default() }];
             }
@@ -194,7 +205,6 @@ impl Scene {
             TenantUncaptured => stats.coverage = coverage(false),
             TenantsPaused => counts.paused_until = Some(Millis::MAX),
             TenantsPolled => scene.is_polled = true,
-            Unknown => unreachable!("only a newer daemon reports it"),
         }
         scene
     }
@@ -208,30 +218,29 @@ impl Scene {
         table.set_established("a");
         open.update(|open| *open = self.live.database.clone());
         if self.is_stuck {
-            drop(open.loops().register("writer", std::time::Duration::ZERO));
+            drop(open.loops().register("writer", Duration::ZERO));
             while open.loops().stuck().is_empty() {
                 std::thread::yield_now();
             }
-        }
-        if self.is_unfinished {
-            table.set_maintenance_unfinished("a");
         }
         table.set_live(&"a".into(), Some(open));
         table
     }
 
-    /// Returns the status of a single database, of the tenant, and of all tenants.
-    fn statuses(&self) -> [Status; 3] {
-        let stuck = Vec::from_iter(self.is_stuck.then(|| "loop writer".to_owned()));
-        let mut single = Status::running(&self.live, &self.stats, stuck, NOW);
-        single.database.is_maintenance_unfinished = self.is_unfinished;
-        single.troubles = problems::list(&single);
+    /// Returns a view of a single database, of the tenant, and of all tenants.
+    fn views<T>(&self, view: fn(&Snapshot<'_>) -> T) -> [T; 3] {
+        let stuck = || LoopStatus { name: "writer".into(), age: Duration::MAX, timeout: Duration::ZERO, exited: false };
+        let stuck = Vec::from_iter(self.is_stuck.then(stuck));
+        let single = Snapshot { stuck: &stuck, ..Snapshot::new(Origin::Daemon(&self.live), &self.stats, NOW) };
         let table = self.table();
         let pattern = TenantPattern::parse(Path::new("/none/{tenant}.db")).unwrap().unwrap();
         let watch_problem = if self.is_polled { "why".into() } else { String::new() };
-        let all = Status::running(&LiveStatus::healthy_leader(), &table.totals(&pattern, NOW), vec![], NOW);
-        let all = all.with_tenants(TenantsStatus { watch_problem, ..table.status(NOW) });
-        [single.clone(), table.complete_status("a", single, NOW), all]
+        let tenants = TenantsStatus { watch_problem, ..table.status(NOW) };
+        let leader = LiveStatus::healthy_leader();
+        let totals = table.totals(&pattern, NOW);
+        let all =
+            Snapshot { scope: Scope::AllTenants(&tenants), ..Snapshot::new(Origin::Daemon(&leader), &totals, NOW) };
+        [view(&single), table.view_of_file("a", single, view), view(&all)]
     }
 }
 
@@ -242,20 +251,21 @@ fn coverage(is_captured: bool) -> Option<Box<CaptureCoverage>> {
     Some(Box::new(CaptureCoverage { tables, initialized_at: Some(9), captured_at: is_captured.then_some(5) }))
 }
 
-/// Returns the status as the command line receives it.
-fn received(status: &Status) -> Status {
-    Status::deserialize(serde_json::json!(status)).unwrap()
+/// Returns the answer to `doctor` as the command receives it, and the series of the metric.
+fn observe(snapshot: &Snapshot<'_>) -> (Diagnosed, Vec<Gauge>) {
+    let received = Diagnosed::deserialize(serde_json::json!(Diagnosed::new(snapshot))).unwrap();
+    (received, gauges(snapshot, &BTreeMap::new()))
 }
 
 fn lists(status: &Status, kind: ProblemKind) -> bool {
-    status.troubles.iter().any(|trouble| trouble.kind == Some(kind))
+    status.troubles.iter().any(|trouble| trouble.kind == kind)
 }
 
 #[test]
 fn healthy_daemon_has_no_problem_in_any_view() {
-    for status in Scene::healthy().statuses() {
+    for Diagnosed { status, problems } in Scene::healthy().views(Diagnosed::new) {
         assert_eq!(status.troubles, []);
-        assert!(Diagnosis::of_status(&status).is_empty());
+        assert!(problems.is_empty());
     }
 }
 
@@ -263,28 +273,24 @@ fn healthy_daemon_has_no_problem_in_any_view() {
 fn every_problem_of_the_status_is_in_doctor_and_the_metric() {
     for &kind in ProblemKind::ALL {
         let policy = kind.policy();
-        let statuses = Scene::with(kind).statuses();
-        assert_eq!(statuses.iter().any(|status| lists(status, kind)), policy.status.is_some(), "{kind:?}");
-        let is_diagnosed = |status: &Status| Diagnosis::of_status(status).iter().any(|found| found.kind == kind);
-        assert!(statuses.iter().any(is_diagnosed), "{kind:?}");
-        for status in statuses.iter().filter(|status| lists(status, kind)) {
-            let trouble = status.troubles.iter().find(|trouble| trouble.kind == Some(kind)).unwrap();
+        let views = Scene::with(kind).views(observe);
+        assert_eq!(views.iter().any(|(view, _)| lists(&view.status, kind)), policy.status.is_some(), "{kind:?}");
+        assert!(views.iter().flat_map(|(view, _)| &view.problems).any(|found| found.kind == kind), "{kind:?}");
+        for (Diagnosed { status, problems: mut found }, gauges) in views {
+            let Some(trouble) = status.troubles.iter().find(|trouble| trouble.kind == kind) else { continue };
             assert_eq!((trouble.about, Some(trouble.level)), (policy.topic, policy.status));
             assert_eq!(serde_json::json!(trouble)["kind"], policy.name);
 
+            let is_failure = trouble.level == ProblemLevel::Fail;
             let mut findings = vec![Finding::ok(policy.doctor.name, "")];
-            let mut found = Diagnosis::of_status(&received(status));
             found.retain(|found| found.kind == kind);
             let is_of_one_webhook = found.iter().any(|found| found.webhook.is_some());
             merge(&mut findings, found);
-            assert!(
-                findings.iter().any(|finding| serde_json::json!(finding.level) == serde_json::json!(trouble.level)),
-                "{kind:?}: {findings:?}"
-            );
+            let worst = findings.iter().map(|finding| finding.level).max();
+            assert_eq!(worst, Some(if is_failure { Level::Fail } else { Level::Warn }), "{kind:?}: {findings:?}");
             assert!(is_of_one_webhook || findings.iter().all(|finding| finding.level != Level::Ok), "{findings:?}");
 
-            let level = if trouble.level == ProblemLevel::Fail { "fail" } else { "warn" };
-            assert!(gauges(&status.troubles, &BTreeMap::new()).contains(&(policy.name, level, 1)), "{kind:?}");
+            assert!(gauges.contains(&(policy.name, if is_failure { "fail" } else { "warn" }, 1)), "{kind:?}");
         }
     }
 }
@@ -296,7 +302,8 @@ fn every_problem_of_a_file_is_in_the_list_of_tenants() {
         let tenant = table.list("a", 0, 1, NOW).tenants.remove(0);
         assert_eq!((tenant.kind, tenant.problem), (Some(kind), kind.policy().tenant));
         assert!(!tenant.reason.is_empty(), "{kind:?}");
-        let counted = gauges(&[], &table.count_problems(NOW))
+        let Scene { live, stats, .. } = Scene::healthy();
+        let counted = gauges(&Snapshot::new(Origin::Daemon(&live), &stats, NOW), &table.count_problems(NOW))
             .into_iter()
             .any(|(name, _, n)| name == kind.policy().name && n == 1);
         assert_eq!(counted, kind.policy().status.is_some(), "{kind:?}");
@@ -304,29 +311,15 @@ fn every_problem_of_a_file_is_in_the_list_of_tenants() {
 }
 
 #[test]
-fn doctor_understands_daemons_of_other_versions() {
-    let [status, ..] = Scene::with(ProblemKind::DiskFilling).statuses();
-    let mut json = serde_json::json!(status);
-    json["troubles"][0].as_object_mut().unwrap().remove("kind");
-    let newer =
-        serde_json::json!({"kind": "new", "about": "new", "level": "fail", "text": "It rains", "detail": "a lot"});
-    json["troubles"].as_array_mut().unwrap().push(newer);
-    let found = Diagnosis::of_status(&Status::deserialize(json).unwrap());
-    let found = Vec::from_iter(found.iter().map(|found| (found.finding.level, found.finding.detail.as_str())));
-    let disk = "it will be full in 3m at the current rate of growth";
-    assert_eq!(found, [(Level::Warn, disk), (Level::Fail, "It rains: a lot")]);
-}
-
-#[test]
 fn probe_that_has_failed_is_not_repeated() {
-    let [status, ..] = Scene::with(ProblemKind::NatsUnavailable).statuses();
+    let [Diagnosed { problems, .. }, ..] = Scene::with(ProblemKind::NatsUnavailable).views(Diagnosed::new);
     let own = vec![Finding::fail("nats", "cannot connect", "start nats-server")];
     let mut findings = own.clone();
-    merge(&mut findings, Diagnosis::of_status(&status));
+    merge(&mut findings, problems.clone());
     assert_eq!(findings, own);
 
     let mut findings = vec![Finding::warn("nats", "the stream has one replica", "")];
-    merge(&mut findings, Diagnosis::of_status(&status));
+    merge(&mut findings, problems.clone());
     assert_eq!(findings[1].level, Level::Fail, "a milder finding does not hide the problem");
 }
 

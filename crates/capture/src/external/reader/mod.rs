@@ -46,10 +46,9 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
-use super::admin::read_only::Unattended;
+use super::admin::report::Backlog;
 use super::application::{self, is_missing_or_empty};
 use super::changes::compare::CHUNK_ROWS;
-use super::emit::report::EmitBacklog;
 use super::log::BATCH_ROWS;
 use super::notice::Notice;
 use super::store::{CapturedFile, Cursor, State};
@@ -133,9 +132,7 @@ pub enum Next {
 /// What the last step has found.
 #[derive(Clone, Debug, Default)]
 pub struct ReaderStatus {
-    /// The number of unread rows in the log.
-    pub unread: u64,
-    pub emit_backlog: EmitBacklog,
+    pub backlog: Backlog,
     /// The triggers match the schema and the declarations.
     pub is_planned: bool,
     /// A query, or a table of a read-only capture, is being read for the first time. A row that changes meanwhile may
@@ -145,9 +142,6 @@ pub struct ReaderStatus {
     pub delay: Option<Duration>,
     /// The application's file is not in WAL mode.
     pub has_rollback_journal: bool,
-    pub unattended: Unattended,
-    /// The application's file has an outbox of its own with pending events.
-    pub has_pending_outbox: bool,
     /// The application keeps its exclusive lock, so nothing can be read.
     pub is_locked_out: bool,
     /// Another program commits to a WAL that the reader cannot see. Its commits are read once they are checkpointed.

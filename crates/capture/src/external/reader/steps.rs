@@ -12,6 +12,7 @@ use super::scan::Scan;
 use super::schedule::{Action, EmitState, Mode, Observation, PlanState, Removable, Schedule};
 use super::upkeep::{Upkeep, WriteStatus};
 use super::{Next, ReaderSettings, ReaderStatus, late_start};
+use crate::external::admin::report::Backlog;
 use crate::external::application;
 use crate::external::notice::Notice;
 use crate::external::store::Cursor;
@@ -255,11 +256,13 @@ impl Steps {
 
     fn record_status(&mut self, view: &View, seen: &Observation, Context { settings, state, .. }: Context<'_>) {
         self.status.lacks_baseline = late_start::lacks_baseline(settings, state);
-        self.status.unattended = view.unattended;
-        self.status.unread = seen.log.map_or(0, |log| log.last.abs_diff(log.position));
-        self.status.emit_backlog = view.emit_backlog;
+        self.status.backlog = Backlog {
+            unread: seen.log.map(|log| log.last.abs_diff(log.position)),
+            emit: view.emit_backlog,
+            unattended: view.unattended,
+            has_pending_outbox: view.has_pending_outbox,
+        };
         self.status.is_planned = seen.plan == PlanState::Current;
-        self.status.has_pending_outbox = view.has_pending_outbox;
         let has_read_rows = seen.log.is_some_and(|log| log.first < log.position);
         self.upkeep.forget_needless_writes(
             !self.status.is_planned,

@@ -414,6 +414,6 @@ fn backlog_is_counted_before_it_is_read() {
     (0..250).for_each(|n| file.run(&emit("a/1", &format!("e{n}"))));
     for unread in [250, 240] {
         file.daemon().step(true).unwrap();
-        assert_eq!(file.daemon().reader.borrow().status().emit_backlog, EmitBacklog { unread, rows: 251 });
+        assert_eq!(file.daemon().reader.borrow().status().backlog.emit, EmitBacklog { unread, rows: 251 });
     }
 }

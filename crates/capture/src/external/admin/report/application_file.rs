@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, Transaction};
 
 use super::Report;
+use crate::external::admin::read_only::Unattended;
 use crate::external::application;
+use crate::external::emit::report::EmitBacklog;
 use crate::external::log::emit_table::EmitTable;
 use crate::external::log::install::{self, Schema};
 use crate::external::log::{self, emit_table};
@@ -13,6 +15,24 @@ use outboxd_store::sqlite::connection::FileIdentity;
 use outboxd_store::sqlite::error::{Result, Step, StoreError, chain};
 use outboxd_store::sqlite::guest::Locking;
 use outboxd_store::sqlite::statements::CachedStatements;
+
+/// What waits in the application's file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Backlog {
+    /// The number of unread rows in the log. `None` if the log has a gap.
+    pub unread: Option<u64>,
+    pub emit: EmitBacklog,
+    pub unattended: Unattended,
+    /// The application's file has an outbox of its own with pending events.
+    pub has_pending_outbox: bool,
+}
+
+impl Backlog {
+    /// Returns the unread rows of the log or of the emit table, whichever are more. `None` if the log has a gap.
+    pub fn unread_rows(&self) -> Option<u64> {
+        self.unread.map(|rows| rows.max(self.emit.unread))
+    }
+}
 
 /// Returns the path of the outbox that captures from this database, if there is one. Returns `None` for a copy of a
 /// captured file, which has the original's log but no outbox.
@@ -30,7 +50,7 @@ pub fn recorded_outbox(application: &Connection) -> Result<Option<PathBuf>> {
 
 /// Returns whether the application's file also has an inline outbox with pending events. Only a separate daemon on that
 /// file delivers those events.
-pub fn has_pending_events(application: &Connection) -> bool {
+pub(crate) fn has_pending_events(application: &Connection) -> bool {
     const SQL: &str = "SELECT 1 FROM outbox_events WHERE status = 'pending' AND EXISTS (SELECT 1 FROM outboxd_meta)";
     application.exists(SQL, []).unwrap_or(false)
 }

@@ -22,6 +22,7 @@ use super::read_only::Unattended;
 use crate::common::identity::Hold;
 use crate::common::spec::CaptureSpec;
 use crate::external::application;
+use crate::external::emit::report::EmitBacklog;
 use crate::external::log::emit_table::LOG_OP;
 use crate::external::log::install::Schema;
 use crate::external::log::{self, Continuity, layout};
@@ -29,8 +30,9 @@ use crate::external::restore::restored;
 use crate::external::store::comparison::{Comparison, Priority};
 use crate::external::store::{Record, State};
 use application_file::file_of;
+pub(crate) use application_file::has_pending_events;
 pub use application_file::{
-    describe_failure, drop_triggers, has_pending_events, outbox_path, recorded_outbox, require_only_emit_table,
+    Backlog, describe_failure, drop_triggers, outbox_path, recorded_outbox, require_only_emit_table,
 };
 pub use application_file::{objects, uninstall};
 use outboxd_store::schema::emit_table;
@@ -84,7 +86,18 @@ impl Report {
         separate_wal::diagnose(self.application_path())
     }
 
-    pub fn unattended(&self, application: &Connection) -> Result<Unattended> {
+    /// Reads what a daemon's reader would report.
+    pub fn backlog(&self, own: &Connection, application: &Connection) -> Result<Backlog> {
+        let emit = if self.is_read_only() { EmitBacklog::default() } else { EmitBacklog::read(own, application)? };
+        Ok(Backlog {
+            unread: self.unread(application)?,
+            emit,
+            unattended: self.unattended(application)?,
+            has_pending_outbox: has_pending_events(application),
+        })
+    }
+
+    fn unattended(&self, application: &Connection) -> Result<Unattended> {
         Unattended::read(application, &Schema::read(application)?, &self.state.file)
     }
 

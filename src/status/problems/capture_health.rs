@@ -1,34 +1,13 @@
-//! Describes the problems of captures for the status.
+//! Describes inline captures that are broken, have missed changes, or are out of date.
 
-use super::DatabaseProblems;
 use crate::telemetry::humanize::{abridged, format_time, shortlist};
 use outboxd_capture::inline::backfill::missed::MissedChanges;
-use outboxd_capture::inline::health::{CaptureHealth, CaptureProblem};
+use outboxd_capture::inline::health::CaptureProblem;
 use outboxd_event::time;
 use outboxd_store::suggest;
 
-impl DatabaseProblems {
-    /// Describes the captures that are broken, have recently missed changes, or are out of date, if there are any.
-    pub(crate) fn describe_captures(
-        &mut self,
-        CaptureHealth { broken, drifted, .. }: &CaptureHealth,
-        missed: &[MissedChanges],
-    ) {
-        if !broken.is_empty() || !missed.is_empty() {
-            self.uncaptured = describe_gaps(broken, missed);
-            self.uncaptured_tables = list_gaps(broken, missed);
-            self.omits_missed_changes = missed.is_empty();
-        }
-        if !drifted.is_empty() {
-            self.capture_drift = describe_drift(drifted);
-            self.drifted_tables = list_drift(drifted);
-            self.needs_more_than_refresh = drifted.iter().any(|problem| !problem.fault.is_refreshable());
-        }
-    }
-}
-
 /// Describes the changes that have no event, in a line whose length does not depend on the number of tables.
-fn describe_gaps(broken: &[CaptureProblem], missed: &[MissedChanges]) -> String {
+pub(in crate::status) fn describe_gaps(broken: &[CaptureProblem], missed: &[MissedChanges]) -> String {
     let mut parts = Vec::new();
     if let Some(first) = broken.first() {
         let why = if broken.len() == 1 {
@@ -54,7 +33,7 @@ fn describe_gaps(broken: &[CaptureProblem], missed: &[MissedChanges]) -> String 
 }
 
 /// Like [`describe_gaps`], with a line for each table.
-fn list_gaps(broken: &[CaptureProblem], missed: &[MissedChanges]) -> Vec<String> {
+pub(super) fn list_gaps(broken: &[CaptureProblem], missed: &[MissedChanges]) -> Vec<String> {
     let missed = missed.iter().filter(|missed| broken.iter().all(|problem| problem.table != missed.table));
     let missed = missed.map(|MissedChanges { table, from, to }| {
         format!("{table}: between {} and {}", format_time(*from), time::rfc3339(*to))
@@ -62,7 +41,8 @@ fn list_gaps(broken: &[CaptureProblem], missed: &[MissedChanges]) -> Vec<String>
     shortlist(broken.iter().map(|CaptureProblem { table, fault }| format!("{table}: {fault}")).chain(missed))
 }
 
-fn describe_drift(drifted: &[CaptureProblem]) -> String {
+/// Describes the captures that are out of date. The text is empty if there are none.
+pub(in crate::status) fn describe_drift(drifted: &[CaptureProblem]) -> String {
     let Some(first) = drifted.first() else { return String::new() };
     let what = if drifted.len() == 1 {
         first.fault.with_remedy()
@@ -73,7 +53,7 @@ fn describe_drift(drifted: &[CaptureProblem]) -> String {
 }
 
 /// Like [`describe_drift`], with a line for each table and without the remedy, which they share.
-fn list_drift(drifted: &[CaptureProblem]) -> Vec<String> {
+pub(super) fn list_drift(drifted: &[CaptureProblem]) -> Vec<String> {
     shortlist(drifted.iter().map(|CaptureProblem { table, fault }| format!("{table}: {fault}")))
 }
 

@@ -2,8 +2,31 @@
 
 use std::fmt;
 
-use super::{DaemonState, DatabaseProblems, LastReload, LiveTenants, NatsStatus, RelayRole};
+use super::document::DatabaseProblems;
 use crate::telemetry::humanize::abridged;
+use crate::telemetry::shared_status::{DaemonState, LastReload, LiveStatus, LiveTenants, NatsStatus, RelayRole};
+
+/// Describes in one line what the daemon is doing or waiting for. The line starts with the state.
+pub(crate) fn summary(live: &LiveStatus) -> String {
+    let state = live.state();
+    let database = &live.database;
+    let unavailable = database.webhooks.iter().filter(|(_, webhook)| webhook.outage.is_some());
+    let activity = Activity {
+        state,
+        nats: &live.nats(),
+        problems: &DatabaseProblems::new(database),
+        unavailable_webhooks: unavailable.map(|(name, _)| name).collect(),
+        duplicate_source_host: database.duplicate_source_host.as_deref(),
+        relay_role: database.relay_role,
+        tenants: database.tenants.clone(),
+        is_locked: database.locked_since.is_some(),
+        last_reload: live.process.config.last_reload,
+    };
+    match activity.to_string() {
+        text if text.is_empty() => state.to_string(),
+        text => format!("{state}; {text}"),
+    }
+}
 
 /// The facts of that description, which both the live status and the status document have.
 pub(crate) struct Activity<'a> {
@@ -57,5 +80,22 @@ impl fmt::Display for Activity<'_> {
         }
         parts.retain(|text| !text.is_empty());
         f.write_str(&parts.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summary_names_what_the_daemon_waits_for() {
+        let mut status = LiveStatus::healthy_leader();
+        status.process.nats.connected = false;
+        status.process.nats.reason = "connection refused".into();
+        assert_eq!(summary(&status), "running; waiting for NATS: connection refused");
+        status.process.nats.reason.clear();
+        status.process.nats.connected = true;
+        status.process.config.last_reload = LastReload::Rejected;
+        assert!(summary(&status).starts_with("running; connected to NATS; the last reload was rejected"));
     }
 }

@@ -2,14 +2,13 @@
 
 use crate::status::problems::STARTUP_SECONDS;
 use crate::telemetry::shared_status::LiveStatus;
-use outboxd_event::{Millis, time};
+use outboxd_event::Millis;
 
 /// Returns whether the relay is still making its first attempt to connect since the database was opened. An attempt
 /// that hangs counts as an outage after a while.
 pub(crate) fn is_connecting(live: &LiveStatus, now: Millis) -> bool {
-    let nats = live.nats();
-    let since = nats.since.as_deref().and_then(time::parse).unwrap_or(live.process.started_at);
-    nats.enabled && live.is_connecting() && ((now - since) as f64) < STARTUP_SECONDS * 1000.0
+    let since = live.nats_since().unwrap_or(live.process.started_at);
+    live.process.nats.enabled && live.is_connecting() && ((now - since) as f64) < STARTUP_SECONDS * 1000.0
 }
 
 #[cfg(test)]
@@ -23,7 +22,7 @@ mod tests {
     const GRACE_MILLIS: Millis = 10_000;
 
     fn problems(live: &LiveStatus, now: Millis) -> Vec<String> {
-        let status = Status::running(live, &DatabaseStats::default(), vec![], now);
+        let status = Status::running(live, &DatabaseStats::default(), now);
         status.troubles.into_iter().map(|problem| problem.text).collect()
     }
 

@@ -5,13 +5,13 @@
 //! shows each file's worst, and the metric [counts](gauges) them.
 
 mod capture;
+pub(super) mod capture_health;
 mod catalog;
 mod database;
 mod description;
 mod detection;
 mod diagnosis;
 mod disks;
-mod facts;
 mod inbox;
 mod outbox;
 mod tenants;
@@ -24,30 +24,29 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::status::document::Status;
-pub(crate) use catalog::{Check, ProblemKind};
+use crate::status::snapshot::Snapshot;
+pub(crate) use catalog::ProblemKind;
+pub(super) use database::describe_dropped;
 pub(crate) use database::finish_maintenance;
 use description::Description;
 pub(crate) use detection::{LATE_SECONDS, STARTUP_SECONDS};
 pub(super) use detection::{Problem, find};
-pub(crate) use diagnosis::{Diagnosis, merge};
-pub(super) use facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
-pub(crate) use outbox::{backlog, source_taken_fix};
+pub(crate) use diagnosis::{Diagnosed, Diagnosis, merge};
+pub(super) use outbox::NAMED_PARKED;
+pub(crate) use outbox::{backlog, describe_loss, loss_remedy, source_taken_fix};
 
 /// The severity of a problem, with the same names as in `doctor`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum ProblemLevel {
     /// An operator must act, or nothing is published until the problem ends.
     Fail,
-    /// Every other problem. The CLI also reads a level that it does not know as a warning.
-    #[default]
-    #[serde(other)]
+    /// Every other problem.
     Warn,
 }
 
 /// What a problem is about.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum ProblemTopic {
     /// A loop has missed its heartbeat.
@@ -80,18 +79,13 @@ pub(crate) enum ProblemTopic {
     Reload,
     Webhook,
     Tenants,
-    /// A value from a newer daemon that this version does not know.
-    #[default]
-    #[serde(other)]
-    Unknown,
 }
 
 /// A problem that an operator should know about.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct StatusProblem {
-    /// Identifies the problem. Only the status of an earlier release lacks it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub kind: Option<ProblemKind>,
+    /// Identifies the problem.
+    pub kind: ProblemKind,
     /// The part of the system concerned.
     pub about: ProblemTopic,
     /// How urgent it is.
@@ -101,10 +95,8 @@ pub(crate) struct StatusProblem {
     /// The cause, the consequence or the remedy. May be empty.
     pub detail: String,
     /// The causes or the things concerned, if the detail is long. They are shown with `advice` instead of `detail`.
-    #[serde(default)]
     pub items: Vec<String>,
     /// The consequence or the remedy that follows the items. Empty if there are none.
-    #[serde(default)]
     pub advice: String,
     /// The webhook concerned, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -118,17 +110,13 @@ impl StatusProblem {
         let about = kind.policy().topic;
         let level = kind.policy().status?;
         let Description { headline: text, detail, items, advice, webhook, .. } = problem.describe();
-        Some(Self { kind: Some(kind), about, level, text, detail, items, advice, webhook })
+        Some(Self { kind, about, level, text, detail, items, advice, webhook })
     }
 }
 
-/// Returns the problems of a status, most severe first.
-pub(crate) fn list(status: &Status) -> Vec<StatusProblem> {
-    list_of(&Facts::from(status))
-}
-
-pub(super) fn list_of(facts: &Facts<'_>) -> Vec<StatusProblem> {
-    let mut problems: Vec<StatusProblem> = find(facts).iter().filter_map(StatusProblem::new).collect();
+/// Returns the problems that `status` shows, most severe first.
+pub(super) fn list(snapshot: &Snapshot<'_>) -> Vec<StatusProblem> {
+    let mut problems = Vec::from_iter(find(snapshot).iter().filter_map(StatusProblem::new));
     problems.sort_by_key(|problem| problem.level);
     problems
 }
@@ -136,15 +124,16 @@ pub(super) fn list_of(facts: &Facts<'_>) -> Vec<StatusProblem> {
 /// The kind, the level and the value of a series of `outboxd_problems`.
 pub(crate) type Gauge = (&'static str, &'static str, u64);
 
-/// Returns a series for every kind. It counts the entries of `troubles`, or the `tenants` that have the problem if they
-/// are more.
-pub(crate) fn gauges(troubles: &[StatusProblem], tenants: &BTreeMap<ProblemKind, u64>) -> Vec<Gauge> {
+/// Returns a series for every kind. It counts the problems of the snapshot, or the `tenants` that have the problem if
+/// they are more.
+pub(crate) fn gauges(snapshot: &Snapshot<'_>, tenants: &BTreeMap<ProblemKind, u64>) -> Vec<Gauge> {
+    let found = find(snapshot);
     let gauge = |kind: &ProblemKind| {
         let level = match kind.policy().status? {
             ProblemLevel::Fail => "fail",
             ProblemLevel::Warn => "warn",
         };
-        let listed = troubles.iter().filter(|trouble| trouble.kind == Some(*kind)).count() as u64;
+        let listed = found.iter().filter(|problem| problem.kind() == *kind).count() as u64;
         Some((kind.policy().name, level, listed.max(tenants.get(kind).copied().unwrap_or(0))))
     };
     ProblemKind::ALL.iter().filter_map(gauge).collect()
