@@ -11,6 +11,15 @@ pub struct DoctorReport {
     pub findings: Vec<Value>,
 }
 
+/// Asserts that `status` reports a problem, and that `doctor` has a finding of the same level for it.
+#[track_caller]
+pub fn assert_views_agree(node: &Node, kind: &str, check: &str, detail: &str) {
+    let status = node.status().expect("get status");
+    let problem = super::problems(&status).into_iter().find(|problem| problem["kind"] == kind);
+    let problem = problem.unwrap_or_else(|| panic!("no {kind} in {:#}", status["troubles"]));
+    DoctorReport::run(node).assert_finding(check, problem["level"].as_str().expect("a level"), detail, "");
+}
+
 impl DoctorReport {
     /// Runs `doctor` on a node.
     pub fn run(node: &Node) -> Self {

@@ -10,7 +10,7 @@ use outboxd_lab::tenants::{FLAT, Tenants};
 use serde_json::Value;
 
 use super::offline_node;
-use crate::support::doctor::DoctorReport;
+use crate::support::doctor::{DoctorReport, assert_views_agree};
 use crate::support::webhooks::{Site, TIMEOUT};
 use crate::support::{await_status, execute, has_problem, http_get, run};
 
@@ -81,6 +81,35 @@ fn retries_of_bad_events_are_not_blamed_on_an_endpoint_that_accepts_the_others()
             .is_ok_and(|attempts| attempts == "6")
     });
     await_problem(&node, "webhook_retrying");
+}
+
+#[test]
+fn status_and_doctor_agree_on_what_the_database_shows_without_a_daemon() {
+    let (_dir, node) = offline_node("a");
+    node.init(&[]).expect("db init");
+    execute(&node, ORDERS);
+    run(&node, "capture add orders");
+    run(&node, "pause");
+    execute(
+        &node,
+        "INSERT INTO orders VALUES (7, 'new');
+        UPDATE outbox_events SET status = 'failed', last_error = 'why';
+        INSERT INTO inbox_events (event_id, subject, headers_json, payload, state, reason, received_at, durable)
+            VALUES ('x', 's', '{}', '', 'dead', 'r', datetime('now'), 'd')",
+    );
+    execute(&node, REBUILD);
+    std::fs::write(format!("{}.replaced-20260101120000-wal", node.database().display()), "frames").expect("write");
+    for (kind, check, detail) in [
+        ("paused", "daemon", "paused until resume"),
+        ("events_failed", "failed events", "1 failed"),
+        ("dead_letters", "inbound dead letters", "1 waiting"),
+        ("changes_uncaptured", "captured tables", "orders"),
+        ("wal_orphaned", "orphaned WAL", "replaced-20260101120000-wal"),
+    ] {
+        assert_views_agree(&node, kind, check, detail);
+    }
+    execute(&node, "DROP VIEW outboxd_emit");
+    assert_views_agree(&node, "objects_missing", "schema", "outboxd_emit");
 }
 
 #[test]

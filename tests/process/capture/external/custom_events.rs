@@ -6,7 +6,7 @@ use outboxd_lab::process::Process;
 use outboxd_lab::receiver::{Receiver, Response};
 
 use super::{Shop, TIMEOUT};
-use crate::support::doctor::DoctorReport;
+use crate::support::doctor::{DoctorReport, assert_views_agree};
 use crate::support::run;
 
 const ROWS: &str = "SELECT count(*) FROM outboxd_emit";
@@ -153,6 +153,25 @@ fn uninstall_keeps_the_table_with_its_undelivered_rows() {
     assert!(output.contains("kept: outboxd_emit") && output.contains("a new `source`"), "{output}");
     assert_eq!(shop.count("SELECT sum(aggregate_id) FROM outboxd_emit"), 2);
     assert_eq!(shop.count("SELECT count(*) FROM sqlite_master WHERE name GLOB 'outbox*'"), 1);
+}
+
+#[test]
+fn status_and_doctor_agree_on_the_applications_file_without_a_daemon() {
+    let mut shop = Shop::with_emit_table().with_first_event();
+    shop.node.stop(TIMEOUT).expect("stop daemon");
+    shop.execute(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100000)
+        INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) SELECT 'cart', i, 'cart.changed', '{}' FROM n",
+    );
+    assert_views_agree(&shop.node, "capture_behind", "unread changes", "unread rows");
+    let report = DoctorReport::run(&shop.node);
+    report.check_finding("change log", "ok", ": 0 unread rows").expect_err("the custom events are unread");
+
+    shop.execute(&format!("DROP TABLE outboxd_emit; {} {}", shop.run("db schema --for-migration"), emit(1, "{}")));
+    assert_views_agree(&shop.node, "events_stranded", "stranded events", "no daemon serves it");
+
+    std::fs::remove_file(shop.node.database()).expect("remove the application's file");
+    assert_views_agree(&shop.node, "capture_stopped", "change log", "does not exist");
 }
 
 #[test]
