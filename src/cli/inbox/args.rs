@@ -139,7 +139,7 @@ pub(in crate::cli) struct ReplayOptions {
     #[arg(long)]
     pub(super) again: bool,
     /// The inbox's durable or name, if there are several inboxes
-    #[arg(long, alias = "durable", value_name = "NAME")]
+    #[arg(long, value_name = "NAME")]
     pub(super) inbox: Option<String>,
     /// End the replay, and continue with new events
     #[arg(long, conflicts_with_all = SELECTORS, conflicts_with = "again")]
