@@ -123,9 +123,6 @@ pub(super) struct EventList {
     /// The position at which the search reached its time limit or row limit, even if it found nothing. Pass its `seq` as
     /// `after` to continue. Null if there are no more events.
     next: Option<SearchCursor>,
-    /// False if the search timed out before it reached the limit or the last event. Use `next`.
-    #[schemars(extend("deprecated" = true))]
-    complete: bool,
 }
 
 /// An event in a list: columns of `outbox_events`, and what it waits for or blocks. Times are UTC.
@@ -170,7 +167,6 @@ pub(super) async fn events(
         EventLine { event, waits_for, preview }
     };
     Ok(found.map(|(page, previews)| EventList {
-        complete: page.next.is_none() || page.events.len() >= limit as usize,
         events: page.events.into_iter().zip(previews).map(line).collect(),
         next: page.next,
     }))

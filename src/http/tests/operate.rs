@@ -132,9 +132,6 @@ async fn event_list_filters_by_time_paginates_and_explains_waits() {
     let next = async |query| get(query).await["next"].take();
     assert_eq!(next("status=pending&limit=1").await, json!({"seq": 2, "created_at": "2026-12-01 12:00:00.000"}));
     assert_eq!(next("status=pending&after=2").await, json!(null));
-    for query in ["status=pending&limit=1", "status=pending&after=2"] {
-        assert_eq!(get(query).await["complete"], true, "{query}");
-    }
 }
 
 #[tokio::test]
