@@ -325,10 +325,8 @@ fn unreleased_schema_version_is_rejected() {
     let (_world, node) = scenario::unpack(&fixture("1b53c8f"));
     execute(&node, "UPDATE outboxd_meta SET value = 3 WHERE key = 'schema_version'");
     let refused = node.cli(&["db", "migrate"]).expect("command runs");
-    assert!(
-        refused.code != Some(0) && refused.stderr.contains("schema version 3, which no release wrote"),
-        "{refused:?}"
-    );
+    let message = "schema version 3, which no release wrote; restore a backup";
+    assert!(refused.code != Some(0) && refused.stderr.contains(message), "{refused:?}");
     run(&node, "db init");
     assert_eq!(schema_version(&node.database()), 3);
 }

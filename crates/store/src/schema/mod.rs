@@ -84,10 +84,7 @@ pub fn require_current(conn: &Connection, path: &Path) -> Result<()> {
         }
         SchemaLayout::Ours { version } if version < ddl::VERSION => Err(StoreError::Unsuitable {
             path,
-            why: format!(
-                "it has schema version {version}, which no release wrote; run `db migrate` of release 1b53c8f first, which \
-                 upgrades versions 2 to 4"
-            ),
+            why: format!("it has schema version {version}, which no release wrote; restore a backup"),
         }),
         SchemaLayout::Ours { version: found } => Err(StoreError::Newer { path, found, known: ddl::VERSION }),
         SchemaLayout::Empty => Err(match outbox_of_change_log(conn) {
