@@ -21,9 +21,6 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{as_text, lossy, text};
 use outboxd_event::{AggregateKey, InDoubt, Millis, PendingEvent, Seq, limits, time};
 
-/// The target by which released log filters select these lines.
-const LOG_TARGET: &str = "outboxd_core::outbox::rows";
-
 const RELOAD: &str = "reload an aggregate";
 
 /// A publisher's partition of the aggregates, and the limits of one read.
@@ -447,7 +444,7 @@ fn read_pending_row(conn: &Connection, row: &Row<'_>, payloads: &mut PayloadBuff
     if let Some(bytes) = oversize {
         let seq = row.get::<_, Seq>(0)?;
         let event_id = text(row, 3)?;
-        tracing::warn!(target: LOG_TARGET, seq, %event_id, bytes, "payload is too large for any message; the event stays pending until it is discarded");
+        tracing::warn!(seq, %event_id, bytes, "payload is too large for any message; the event stays pending until it is discarded");
     }
     let available_at = text(row, 9)?;
     let created_at = text(row, 10)?;

@@ -23,9 +23,6 @@ use crate::sqlite::orphaned_wal::MarkedBy;
 pub use crate::sqlite::orphaned_wal::has_frames;
 use crate::sqlite::{orphaned_wal, wal};
 
-/// The target by which released log filters select these lines.
-const LOG_TARGET: &str = "outboxd_core::sqlite::claim";
-
 /// How long a process that has found us in its way may take to finish closing the file.
 const CLOSE_TIME: Duration = Duration::from_micros(500);
 
@@ -128,7 +125,7 @@ impl FileClaim {
             _ => connection::connect(self.path(), Access::Write, &settings).and_then(|conn| truncate(&conn)),
         };
         if let Err(error) = truncated {
-            tracing::debug!(target: LOG_TARGET, path = %self.path().display(), error = %chain(&error), "cannot truncate the WAL");
+            tracing::debug!(path = %self.path().display(), error = %chain(&error), "cannot truncate the WAL");
         }
     }
 
@@ -173,7 +170,7 @@ impl FileClaim {
         let Some(Ok(file)) = self.file.as_ref().and_then(|kept| kept.with(File::metadata)) else { return };
         let mark = |path: &Path, by| {
             if let Err(error) = orphaned_wal::mark_incomplete(path, &file, by, &wal) {
-                tracing::warn!(target: LOG_TARGET, database = %path.display(), %error, "cannot mark the file as incomplete");
+                tracing::warn!(database = %path.display(), %error, "cannot mark the file as incomplete");
             }
         };
         // A file that has been deleted and replaced does not return. If two files have swapped their names, the marker of
@@ -203,6 +200,6 @@ fn truncate(conn: &Connection) {
     connection::set_busy_timeout(Duration::ZERO);
     if let Err(error) = wal::truncate(conn, Duration::ZERO, Box::new(|| false), || ()) {
         // Nothing is lost, and the next write reports a failing disk.
-        tracing::debug!(target: LOG_TARGET, path = conn.path(), error = %chain(&error), "cannot truncate the WAL");
+        tracing::debug!(path = conn.path(), error = %chain(&error), "cannot truncate the WAL");
     }
 }

@@ -19,9 +19,6 @@ use crate::sqlite::lock_file;
 use crate::sqlite::locks::LockInspector;
 use outboxd_event::{Millis, time};
 
-/// The target by which released log filters select these lines.
-const LOG_TARGET: &str = "outboxd_core::sqlite::orphaned_wal";
-
 /// What to do with a WAL that was set aside.
 pub const ADVICE: &str = "if the database was moved and has not been written since, close it in every program and move \
     the WAL to the database's new path plus -wal; otherwise delete the WAL, which would corrupt any other file";
@@ -65,7 +62,7 @@ pub fn ensure_safe_to_write(database: &Path) -> Result<()> {
 /// Sets aside the WAL of a connection whose path no longer names its database, and logs that. Returns the WAL's new path.
 pub(crate) fn detach(database: &Path, moved_to: Option<&Path>) -> Option<PathBuf> {
     let wal = set_aside_with_index(database)?;
-    tracing::warn!(target: LOG_TARGET,
+    tracing::warn!(
         database = %database.display(),
         moved_to = moved_to.map(|path| tracing::field::display(path.display())),
         wal = %wal.display(),
@@ -84,7 +81,7 @@ pub(super) fn set_aside_with_index(database: &Path) -> Option<PathBuf> {
     // The index goes first. A process that opens the path meanwhile must not find it describing a missing WAL.
     let _ = std::fs::remove_file(shm);
     set_aside(database, system_time()).unwrap_or_else(|error| {
-        tracing::error!(target: LOG_TARGET,
+        tracing::error!(
             wal = %sidecar(database, "-wal").display(),
             %error,
             "cannot set aside a WAL that no longer belongs to the database at its path; {ADVICE}"

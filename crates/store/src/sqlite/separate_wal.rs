@@ -38,9 +38,6 @@ use suspicion::{Holders, Presence};
 use tracked_file::TrackedFile;
 pub use tracked_file::marker_path;
 
-/// The target by which released log filters select these lines.
-const LOG_TARGET: &str = "outboxd_core::sqlite::separate_wal";
-
 /// What is wrong with the database, and the remedy.
 pub(super) const EXPLANATION: &str = "another program has used the database with a WAL that outboxd cannot see. If a \
     container mounts only the database file, leave the daemon running, stop that program cleanly, and mount the \
@@ -211,7 +208,7 @@ fn set_aside(database: &Path) {
         return;
     }
     if let Some(kept) = orphaned_wal::set_aside_with_index(database) {
-        tracing::warn!(target: LOG_TARGET,
+        tracing::warn!(
             database = %database.display(),
             wal = %kept.display(),
             "set aside the WAL beside the database, because another program writes the database through a separate WAL; \
@@ -279,7 +276,7 @@ pub(super) fn handle_remaining_wal(database: &Path, expendable: &ExpendableCommi
         set_aside(database);
         return;
     }
-    tracing::warn!(target: LOG_TARGET,
+    tracing::warn!(
         wal = %sidecar(database, "-wal").display(),
         "the WAL beside the database has commits that the program with the separate WAL cannot see; once that program \
          has written the database, this WAL would corrupt it. The daemon then sets the WAL aside, so it must be running \

@@ -15,9 +15,6 @@ use crate::sqlite::locks::LockInspector;
 use crate::sqlite::wal::index::CommitId;
 use crate::sqlite::{descriptors, lock_file, orphaned_wal};
 
-/// The target by which released log filters select these lines.
-const LOG_TARGET: &str = "outboxd_core::sqlite::separate_wal::sighted_file";
-
 /// A marker has about 30 bytes for each page in our WAL.
 const MAX_MARKER_BYTES: u64 = 64 << 20;
 
@@ -90,7 +87,7 @@ impl TrackedFile {
 
     pub(super) fn update(&mut self, sidecars: Sidecars) -> Presence {
         self.try_update(sidecars).unwrap_or_else(|error| {
-            tracing::debug!(target: LOG_TARGET, database = %self.path.display(), %error, "cannot compare the database with its last state");
+            tracing::debug!(database = %self.path.display(), %error, "cannot compare the database with its last state");
             Presence::Connected
         })
     }
@@ -159,7 +156,7 @@ impl TrackedFile {
         } else if self.stored.as_ref() != Some(&self.last) {
             self.stored = Some(self.last.clone());
             if let Err(error) = self.last.write(&self.path) {
-                tracing::warn!(target: LOG_TARGET, database = %self.path.display(), %error, "cannot record that the file has a separate WAL");
+                tracing::warn!(database = %self.path.display(), %error, "cannot record that the file has a separate WAL");
             }
         }
         presence
