@@ -11,7 +11,7 @@ use crate::cli::progress::Progress;
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, render};
 use crate::telemetry::humanize::{count, count_with};
-use outboxd_admin::maintenance::classic::ConversionPlan;
+use outboxd_admin::maintenance::classic::{Anomaly, ConversionPlan};
 use outboxd_admin::maintenance::migrate::{self, MigrateOptions, MigrationReport};
 use outboxd_store::schema::{self, SchemaLayout, ddl};
 use outboxd_store::sqlite::connection;
@@ -137,7 +137,7 @@ fn plan_lines(path: &str, plan: &ConversionPlan) -> Vec<String> {
     }
     const SHOWN: usize = 10;
     let shown = plan.anomalies.iter().take(SHOWN);
-    lines.extend(shown.map(|(id, what)| format!("  row {id}: {what}")));
+    lines.extend(shown.map(|Anomaly { event_id, what }| format!("  row {event_id}: {what}")));
     if plan.anomalies.len() > SHOWN {
         lines.push("  use --json to list up to 100 of them".into());
     }
@@ -164,7 +164,7 @@ impl Serialize for Migrated {
             done: &migration.changes,
             notes: migration.repairs.iter().chain(&migration.notes).collect(),
             locked_seconds: migration.lock_duration.map(|duration| duration.as_secs_f64()),
-            plan: migration.plan.as_ref().map(PlanJson::new),
+            plan: migration.plan.as_ref(),
         };
         json.serialize(serializer)
     }
@@ -177,77 +177,5 @@ struct MigrationJson<'a> {
     done: &'a [String],
     notes: Vec<&'a String>,
     locked_seconds: Option<f64>,
-    plan: Option<PlanJson<'a>>,
-}
-
-/// A [`ConversionPlan`] under its released names.
-#[derive(Serialize)]
-struct PlanJson<'a> {
-    rows: u64,
-    pending: u64,
-    published: u64,
-    failed: u64,
-    file_bytes: u64,
-    held_aggregates: u64,
-    reordered_aggregates: u64,
-    times_rewritten: u64,
-    times_unreadable: u64,
-    unscheduled: u64,
-    withdrawn: u64,
-    not_json: u64,
-    odd: Vec<Anomaly<'a>>,
-    indexes: Vec<&'a String>,
-    triggers: Vec<&'a String>,
-    outer_triggers: Vec<&'a String>,
-    views: &'a [String],
-    references: Vec<Reference<'a>>,
-    columns: &'a [String],
-    warnings: &'a [String],
-    estimated_seconds: Option<f64>,
-}
-
-#[derive(Serialize)]
-struct Anomaly<'a> {
-    event_id: &'a str,
-    what: &'a str,
-}
-
-#[derive(Serialize)]
-struct Reference<'a> {
-    table: &'a str,
-    column: &'a str,
-}
-
-impl<'a> PlanJson<'a> {
-    fn new(plan: &'a ConversionPlan) -> Self {
-        let names = |objects: &'a [(String, String)]| objects.iter().map(|(name, _)| name).collect();
-        let dependents = &plan.dependents;
-        Self {
-            rows: plan.rows,
-            pending: plan.pending,
-            published: plan.published,
-            failed: plan.failed,
-            file_bytes: plan.file_bytes,
-            held_aggregates: plan.held_aggregates,
-            reordered_aggregates: plan.reordered_aggregates,
-            times_rewritten: plan.times_rewritten,
-            times_unreadable: plan.times_unreadable,
-            unscheduled: plan.invalid_available_at,
-            withdrawn: plan.unpublishable,
-            not_json: plan.not_json,
-            odd: plan.anomalies.iter().map(|(event_id, what)| Anomaly { event_id, what }).collect(),
-            indexes: names(&dependents.indexes),
-            triggers: names(&dependents.triggers),
-            outer_triggers: names(&dependents.outer_triggers),
-            views: &dependents.views,
-            references: dependents
-                .references
-                .iter()
-                .map(|r| Reference { table: &r.table, column: &r.column })
-                .collect(),
-            columns: &plan.extra_columns,
-            warnings: &plan.warnings,
-            estimated_seconds: plan.estimate.map(|estimate| estimate.as_secs_f64()),
-        }
-    }
+    plan: Option<&'a ConversionPlan>,
 }

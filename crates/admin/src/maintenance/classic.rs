@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Row, Transaction};
+use serde::{Serialize, Serializer};
 
 use crate::maintenance::migrate::MigrateOptions;
 use outboxd_event::text::{count, count_with};
@@ -29,7 +30,7 @@ use outboxd_store::suggest;
 const MAX_ANOMALIES: usize = 100;
 
 /// The contents of a classic outbox, and what the conversion will do with them.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct ConversionPlan {
     pub file_bytes: u64,
     pub rows: u64,
@@ -50,23 +51,40 @@ pub struct ConversionPlan {
     pub unpublishable: u64,
     /// Rows whose payload is not JSON. They are kept unchanged.
     pub not_json: u64,
-    /// The event ID and a description of up to a hundred anomalous rows.
-    pub anomalies: Vec<(String, String)>,
+    /// Up to a hundred anomalous rows.
+    pub anomalies: Vec<Anomaly>,
+    #[serde(flatten)]
     pub dependents: Dependents,
     /// Columns beyond the classic ones, which are kept.
     pub extra_columns: Vec<String>,
     /// Warnings about what is not carried over or cannot be probed.
     pub warnings: Vec<String>,
     /// The reasons why the conversion is impossible. Empty in any plan that [`analyze`] returns.
+    #[serde(skip)]
     blockers: Vec<String>,
     /// The estimated time under the write lock, measured by copying a sample of the rows in memory.
+    #[serde(rename = "estimated_seconds", serialize_with = "seconds")]
     pub estimate: Option<Duration>,
     /// Whether the table already has our layout, because it was converted and outboxd was later uninstalled.
+    #[serde(skip)]
     is_ours: bool,
     /// Whether the rowids are missing or cannot serve as `seq`.
+    #[serde(skip)]
     renumber: bool,
     /// Whether the application has its own `headers_json` column.
+    #[serde(skip)]
     has_headers: bool,
+}
+
+/// A row that the conversion changes, or that the operator should look at.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Anomaly {
+    pub event_id: String,
+    pub what: String,
+}
+
+fn seconds<S: Serializer>(duration: &Option<Duration>, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+    duration.map(|duration| duration.as_secs_f64()).serialize(serializer)
 }
 
 /// Matches pending rows that can never be published.
@@ -283,7 +301,7 @@ fn find_anomalies(conn: &Connection, plan: &mut ConversionPlan) -> Result<()> {
         if row.get(4)? {
             problems.push("its payload is not JSON and is kept unchanged".into());
         }
-        Ok((values::text(row, 0)?.into_owned(), problems.join(", ")))
+        Ok(Anomaly { event_id: values::text(row, 0)?.into_owned(), what: problems.join(", ") })
     };
     plan.anomalies = conn.fetch_all(&sql, [], describe).step(STEP)?;
     Ok(())

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use outboxd_admin::maintenance::classic::Anomaly;
 use outboxd_admin::maintenance::migrate::{self, MigrateOptions, MigrationReport};
 use outboxd_admin::maintenance::uninstall;
 use outboxd_setup::dropped_tables;
@@ -154,6 +155,25 @@ fn migration_is_idempotent() {
     assert_eq!(again.changes, Vec::<String>::new());
     assert_eq!(again.from, SchemaLayout::Ours { version: outboxd_store::schema::ddl::VERSION });
     assert_eq!(number(&new.conn, "SELECT count(*) FROM outbox_events"), 1);
+}
+
+#[test]
+fn json_of_a_plan_has_the_findings_and_names_the_dependent_objects() {
+    let old =
+        old("CREATE TABLE notes (event TEXT REFERENCES outbox_events); ALTER TABLE outbox_events ADD tenant TEXT;");
+    old.insert("e1", "a", 1);
+    old.run("UPDATE outbox_events SET available_at = 'soon'; CREATE INDEX by_type ON outbox_events (event_type)");
+    let plan = migrate::dry_run(&old.path, &MigrateOptions::default()).unwrap().plan.unwrap();
+    let expected = serde_json::json!({
+        "file_bytes": plan.file_bytes, "rows": 1, "pending": 1, "published": 0, "failed": 0,
+        "held_aggregates": 0, "reordered_aggregates": 0, "times_rewritten": 0, "times_unreadable": 1,
+        "invalid_available_at": 1, "unpublishable": 0, "not_json": 0,
+        "anomalies": [{"event_id": "e1", "what": "available_at 'soon' is not a valid time"}],
+        "indexes": ["by_type"], "triggers": [], "outer_triggers": [], "views": [],
+        "references": [{"table": "notes", "column": "event"}], "extra_columns": ["tenant"],
+        "warnings": plan.warnings, "estimated_seconds": plan.estimate.unwrap().as_secs_f64(),
+    });
+    assert_eq!(serde_json::to_value(&plan).unwrap(), expected);
 }
 
 #[test]
@@ -388,7 +408,7 @@ fn nonstandard_times_are_normalized_and_invalid_ones_reported() {
     let plan = migration.plan.unwrap();
     assert_eq!((plan.times_rewritten, plan.times_unreadable, plan.anomalies.len()), (3, 2, 5));
     assert!(
-        plan.anomalies.iter().any(|(id, what)| id == "e5" && what.contains("'soon' is not a valid time")),
+        plan.anomalies.iter().any(|row| row.event_id == "e5" && row.what.contains("'soon' is not a valid time")),
         "{:?}",
         plan.anomalies
     );
@@ -426,7 +446,7 @@ fn a_time_and_an_id_that_are_not_utf_8_are_reported_too() {
     old.insert("e1", "a", 1);
     old.run("UPDATE outbox_events SET event_id = CAST(x'65ff' AS TEXT), created_at = CAST(x'ff' AS TEXT)");
     let (_, migration) = old.migrate();
-    let odd = ("e\u{fffd}".to_owned(), "created_at '\u{fffd}' is not a valid time".to_owned());
+    let odd = Anomaly { event_id: "e\u{fffd}".into(), what: "created_at '\u{fffd}' is not a valid time".into() };
     assert_eq!(migration.plan.unwrap().anomalies, [odd]);
 }
 

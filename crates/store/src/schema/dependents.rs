@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use rusqlite::{Connection, Row};
+use serde::{Serialize, Serializer};
 
 use crate::schema::{self, ddl, webhooks};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -15,26 +16,34 @@ use crate::sqlite::sql_text::{add_parent_column, mentions, quote};
 use crate::sqlite::statements::CachedStatements;
 
 /// A foreign key of another table that points at the outbox.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Reference {
     pub table: String,
     pub column: String,
     /// `None` if the declaration omits the column and so refers to the primary key.
+    #[serde(skip)]
     pub parent_column: Option<String>,
 }
 
 /// The application's objects that depend on the outbox.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Dependents {
     /// The name and SQL of each index on the outbox.
+    #[serde(serialize_with = "names")]
     pub indexes: Vec<(String, String)>,
     /// The name and SQL of each trigger on the outbox.
+    #[serde(serialize_with = "names")]
     pub triggers: Vec<(String, String)>,
     /// The name and table of each trigger elsewhere that refers to the outbox.
+    #[serde(serialize_with = "names")]
     pub outer_triggers: Vec<(String, String)>,
     /// The views that refer to the outbox.
     pub views: Vec<String>,
     pub references: Vec<Reference>,
+}
+
+fn names<S: Serializer>(objects: &[(String, String)], serializer: S) -> std::result::Result<S::Ok, S::Error> {
+    serializer.collect_seq(objects.iter().map(|(name, _)| name))
 }
 
 const STEP: &str = "find the objects that depend on the outbox";
