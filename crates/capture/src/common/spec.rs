@@ -30,7 +30,8 @@ pub struct CaptureOptions {
     /// Allow changing an existing capture.
     #[serde(default)]
     pub refresh: bool,
-    // The remaining options are omitted when unset, so that the daemon of an earlier release accepts the request.
+    // The options are stored in `CaptureSpec::declared`, which is also part of the text of an installed trigger. The
+    // remaining options are omitted when unset, because an unchanged capture would otherwise differ from its triggers.
     /// Publish only these columns and the key. An empty list removes the restriction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub columns: Option<Vec<String>>,
