@@ -190,10 +190,10 @@ fn foreign_row_that_takes_the_rowid_of_an_expired_record_is_kept() {
 }
 
 #[test]
-fn statement_in_the_upgrade_notes_deletes_only_old_rows_of_the_application() {
-    let notes = include_str!("../../../../docs/reference/earlier-versions.md");
-    let mut blocks = notes.split("```sql\n").skip(1).filter_map(|rest| rest.split("```").next());
-    let statement = blocks.find(|sql| sql.contains("processed_events")).expect("the statement");
+fn documented_statement_deletes_only_old_rows_of_the_application() {
+    let page = include_str!("../../../../docs/reference/tables.md");
+    let mut blocks = page.split("```sql\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let statement = blocks.find(|sql| sql.contains("DELETE FROM processed_events")).expect("the statement");
     let shop = Shop::with_inbox();
     shop.run(OLD_RECORD);
     shop.run(

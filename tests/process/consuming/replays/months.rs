@@ -98,8 +98,8 @@ fn documented_repair_charges_nothing_again_after_both_retentions_have_expired() 
 #[test]
 fn documented_guard_by_time_keeps_only_the_earlier_events_from_emitting() {
     let manual = page("docs/consuming/replay.md");
-    let upgrade = page("docs/reference/earlier-versions.md");
-    let guard = upgrade.lines().find(|line| line.contains("AND julianday(")).expect("the condition");
+    let changelog = page("CHANGELOG.md");
+    let guard = changelog.lines().find(|line| line.contains("AND julianday(")).expect("the condition");
     let handler =
         code_block(&manual, "sql", "charge.requested").replace("emitted_ids;", &format!("emitted_ids{guard};"));
     let world = World::new();
