@@ -3,6 +3,7 @@
 //! Each subcommand is its own composition root. This is the only module in `cli` that reads the system clock.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rusqlite::Connection;
 use serde::de::DeserializeOwned;
@@ -11,11 +12,12 @@ use crate::cli::broker_use::{BrokerSetting, BrokerUse};
 use crate::cli::tenants::selection::{self, Presence};
 use crate::cli::{CliError, Exit, render};
 use crate::config::{self, Checkpoint, Config, LoadOptions, LoadedConfig, Problems};
-use crate::control::client::{self, RequestOutcome};
-use crate::control::protocol::{Fault, Reply, Request};
+use crate::control::client::{self, GreetingOutcome, RequestOutcome, VersionMismatch};
+use crate::control::protocol::{Fault, GREETING_TIMEOUT, Reply, Request};
 use crate::control::{socket, starting};
 use crate::daemon::SystemClock;
 use crate::ports::Clock;
+use crate::status::files;
 use outboxd_admin::dev::DevDirectory;
 use outboxd_event::Millis;
 use outboxd_store::schema;
@@ -23,6 +25,9 @@ use outboxd_store::sqlite::connection;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::suggestion::spelling::advise_similar_file;
 use outboxd_store::suggestion::{Target, Tenants};
+
+/// How long a command waits to learn the daemon's version. A command that needs no daemon must work beside a hung one.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The configuration of a subcommand, and the sockets on which its daemon may listen.
 ///
@@ -158,6 +163,21 @@ impl Context {
         self.require_valid().map(|()| self)
     }
 
+    /// Rejects a command that would open the database during a maintenance, or beside a daemon of another version.
+    pub(super) fn available(self) -> Result<Self, CliError> {
+        files::check_maintenance(&self.config)?;
+        self.require_same_version()
+    }
+
+    /// Rejects a daemon of another version, before the command has changed anything. Every request compares the
+    /// versions too, but a command may work on the files first, or send no request at all.
+    pub(super) fn require_same_version(self) -> Result<Self, CliError> {
+        match client::greet(&self.sockets, self.owner(), VERSION_TIMEOUT) {
+            GreetingOutcome::Greeted(daemon) if !daemon.has_our_version() => Err(VersionMismatch { daemon }.into()),
+            GreetingOutcome::Greeted(_) | GreetingOutcome::NoDaemon | GreetingOutcome::Unidentified => Ok(self),
+        }
+    }
+
     pub(crate) fn config(&self) -> &Config {
         &self.config
     }
@@ -207,7 +227,24 @@ impl Context {
 
     /// Sends a request to the daemon, if one is running.
     pub(crate) fn send(&self, request: &Request) -> RequestOutcome {
-        client::send_request(&self.sockets, socket::owner(self.config.configured_path()), request, now())
+        client::send_request(&self.sockets, self.owner(), request, now())
+    }
+
+    /// Identifies the daemon, which may be of any version.
+    pub(super) fn greet(&self) -> GreetingOutcome {
+        client::greet(&self.sockets, self.owner(), GREETING_TIMEOUT)
+    }
+
+    /// Returns the process ID of a daemon of any version, if one responds to this user.
+    pub(super) fn daemon_pid(&self) -> Option<u32> {
+        match self.greet() {
+            GreetingOutcome::Greeted(daemon) => Some(daemon.pid),
+            GreetingOutcome::NoDaemon | GreetingOutcome::Unidentified => None,
+        }
+    }
+
+    fn owner(&self) -> Option<u32> {
+        socket::owner(self.config.configured_path())
     }
 
     /// Returns whether a daemon is starting. Call it after a request has found no daemon.
@@ -217,8 +254,8 @@ impl Context {
 
     /// Returns whether a daemon holds the socket, whether or not it answers this user.
     pub(super) fn has_daemon(&self) -> bool {
-        // A bare connection is cheaper than a status.
-        starting::is_starting(&self.sockets) || !matches!(self.send(&Request::Status), RequestOutcome::NoDaemon)
+        // A bare connection does not wait for a hung daemon.
+        starting::is_starting(&self.sockets) || !matches!(self.greet(), GreetingOutcome::NoDaemon)
     }
 
     /// Returns the request for the status of the database, which may be a tenant's.
@@ -229,12 +266,13 @@ impl Context {
     /// Sends a request to the daemon and returns its result, or `None` if no daemon is running.
     ///
     /// # Errors
-    /// Fails if the daemon rejects the request, does not respond, or denies this user access. Callers must not fall
-    /// back to the database in these cases.
+    /// Fails if the daemon rejects the request, does not respond, denies this user access, or is of another version.
+    /// Callers must not fall back to the database in these cases.
     pub(crate) fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<Option<T>, CliError> {
         match self.send(request) {
             RequestOutcome::Replied(reply) => parse_reply(reply).map(Some),
             RequestOutcome::NoDaemon => Ok(None),
+            RequestOutcome::OtherVersion(mismatch) => Err(mismatch.into()),
             RequestOutcome::Forbidden(fault) | RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => {
                 Err(fault.into())
             }
@@ -270,6 +308,12 @@ pub(crate) fn parse_reply<T: DeserializeOwned>(reply: Reply) -> Result<T, CliErr
 impl From<Fault> for CliError {
     fn from(fault: Fault) -> Self {
         Self { exit: fault.exit, message: fault.what, fix: fault.fix }
+    }
+}
+
+impl From<VersionMismatch> for CliError {
+    fn from(mismatch: VersionMismatch) -> Self {
+        Self::unavailable(mismatch.to_string()).fix(mismatch.fix())
     }
 }
 

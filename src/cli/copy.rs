@@ -17,7 +17,6 @@ use clap::{Subcommand, ValueHint};
 
 use crate::cli::args::{ChangeFlags, JsonFlag};
 use crate::cli::context::Context;
-use crate::cli::maintenance::reject_during_maintenance;
 use crate::cli::tenants::{FileUse, Scope};
 use crate::cli::{CliError, Exit};
 use crate::config::LoadOptions;
@@ -123,7 +122,7 @@ impl CopySelection {
 pub(super) fn dispatch(load: LoadOptions, command: CopyCommand) -> Result<Exit, CliError> {
     let context = |file: Option<PathBuf>| {
         let load = LoadOptions { database: file.or(load.database.clone()), ..load.clone() };
-        Context::load(&load).and_then(reject_during_maintenance)
+        Context::load(&load).and_then(Context::available)
     };
     match command {
         CopyCommand::Init { files, selection, alter, json } => {

@@ -17,8 +17,7 @@ use crate::cli::tenants::selection::Presence;
 use crate::cli::tenants::{self, FileUse, Scope};
 use crate::cli::{CliError, Exit, findings, render};
 use crate::config::LoadOptions;
-use crate::control::protocol::Request;
-use crate::status::document::Status;
+use crate::control::client::GreetingOutcome;
 use crate::status::supervision::Supervision;
 pub(super) use args::DbCommand;
 use outboxd_admin::maintenance::check::{self, Level};
@@ -37,6 +36,8 @@ pub(super) fn dispatch(load: LoadOptions, command: DbCommand) -> Result<Exit, Cl
         }
         DbCommand::Migrate { file, dry_run, failed, compat, json } => {
             let context = Context::load_any(&with_file(&load, file))?.valid()?;
+            // The dry run is a step of an upgrade, which comes before the restart.
+            let context = if dry_run { context } else { context.require_same_version()? };
             let options = MigrateOptions {
                 failed_hold: failed.is_some(),
                 debezium: compat.is_some(),
@@ -57,8 +58,11 @@ pub(super) fn dispatch(load: LoadOptions, command: DbCommand) -> Result<Exit, Cl
         },
         DbCommand::Backup { file, json } => json.print(&backup::backup(&existing()?.require_file()?, &file)?),
         DbCommand::Restore { copy, json } => json.print(&backup::restore(&creatable(&load)?.require_file()?, &copy)?),
-        DbCommand::NewSource { json } => json.print(&tenants::identity::new_source(&existing()?.require_file()?)?),
-        DbCommand::Prune { json } => match Scope::of(existing()?)? {
+        DbCommand::NewSource { json } => {
+            let context = existing()?.require_file()?.require_same_version()?;
+            json.print(&tenants::identity::new_source(&context)?)
+        }
+        DbCommand::Prune { json } => match Scope::of(existing()?.require_same_version()?)? {
             Scope::File(context) => json.print(&prune::prune(&context)?),
             Scope::Tenants(all) => tenants::commands::prune(&all, json.json),
         },
@@ -93,10 +97,10 @@ fn exclude_daemon(context: &Context) -> Result<Option<ExclusiveLock>, CliError> 
     if context.config().tenant.is_some() {
         return Ok(path.exists().then(|| ExclusiveLock::acquire(path)).transpose()?);
     }
-    let pid = match context.ask::<Status>(&Request::Status) {
-        Ok(None) => return Ok(None),
-        Ok(Some(status)) => status.pid,
-        Err(_) => None,
+    let pid = match context.greet() {
+        GreetingOutcome::NoDaemon => return Ok(None),
+        GreetingOutcome::Greeted(daemon) => Some(daemon.pid),
+        GreetingOutcome::Unidentified => None,
     };
     let message = format!("a daemon is running on {}; nothing was changed", path.display());
     Err(CliError::failure(message).fix(format!("{}, and try again", Supervision::of(pid).instruction("stop"))))

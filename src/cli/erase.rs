@@ -13,7 +13,7 @@ use crate::cli::control::Session;
 use crate::cli::progress::Progress;
 use crate::cli::report::{Output, Report};
 use crate::cli::tenants::selection::Presence;
-use crate::cli::{CliError, Exit, confirm, maintenance, verify};
+use crate::cli::{CliError, Exit, confirm, verify};
 use crate::config::LoadOptions;
 use crate::control::erase::{self, CHANGE_LOG, EMIT_TABLE, EraseFrontEnd, EraseOrder, Erasure, Publishing, STREAM};
 use crate::control::protocol::Request;
@@ -51,7 +51,7 @@ pub(super) struct EraseArgs {
 /// Runs `erase`. Exits with 1 if it is refused, and with 3 if it must be repeated.
 pub(super) fn erase(load: &LoadOptions, args: &EraseArgs) -> Result<Erasure, CliError> {
     let context = Context::load_with(load, Presence::Optional)?.require_file()?.valid()?;
-    let context = &maintenance::reject_during_maintenance(context)?;
+    let context = &context.available()?;
     crate::cli::capture::require_read_only_applied(context)?;
     let order = |dry_run| {
         let order = EraseOrder::new(args.aggregates.clone(), args.reason.clone(), args.force, dry_run);
@@ -75,12 +75,8 @@ pub(super) fn erase(load: &LoadOptions, args: &EraseArgs) -> Result<Erasure, Cli
         return Ok(erasure);
     }
     let mut erasure = unless_refused(erasure)?;
-    match context.ask::<IgnoredAny>(&Request::ForgetResponses) {
-        // A daemon of an earlier release cannot parse the request.
-        Err(error) if error.exit != Exit::Internal => {
-            erasure.failures.push(format!("recent responses and errors in the daemon's memory: {}", error.message));
-        }
-        Ok(_) | Err(_) => {}
+    if let Err(error) = context.ask::<IgnoredAny>(&Request::ForgetResponses) {
+        erasure.failures.push(format!("recent responses and errors in the daemon's memory: {}", error.message));
     }
     Ok(erasure)
 }

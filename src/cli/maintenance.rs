@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 use crate::cli::context::{self, Context};
 use crate::cli::tenants::Scope;
 use crate::cli::{CliError, Exit, render};
-use crate::status::files;
 use outboxd_admin::maintenance::lock::{self, DirectoryLock, ExclusiveLock};
 use outboxd_admin::maintenance::session::{Maintenance, Observer};
 use outboxd_capture::external::admin::read_only;
@@ -38,12 +37,6 @@ pub(super) struct MaintenanceArgs {
     /// Program to run and its arguments, executed without a shell
     #[arg(last = true, required = true, value_name = "COMMAND", value_hint = ValueHint::Other)]
     command: Vec<OsString>,
-}
-
-/// Rejects a command that would open the database during maintenance.
-pub(super) fn reject_during_maintenance(context: Context) -> Result<Context, CliError> {
-    files::check_maintenance(context.config())?;
-    Ok(context)
 }
 
 /// Exits the process with the command's exit code, unless that is 0.

@@ -120,9 +120,9 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     let (load, service) = inputs::resolve(own, &cli.command)?;
     load.target(load.tenant.clone().map_or(Tenants::None, Tenants::One)).install();
     let find = || Context::load_any(&load);
-    let available = || Context::load_lenient(&load).and_then(maintenance::reject_during_maintenance);
+    let available = || Context::load_lenient(&load).and_then(Context::available);
     let scope = || find().and_then(Scope::available);
-    let loaded = || Context::load(&load).and_then(maintenance::reject_during_maintenance);
+    let loaded = || Context::load(&load).and_then(Context::available);
     if changes_destinations(&cli.command) {
         crate::config::check_discovered_file(&load).map_err(|problems| context::report_problems(&problems))?;
     }
@@ -151,7 +151,9 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
         Command::Inbox(command) => inbox::dispatch(&available()?, command),
         Command::Capture(command) => capture::dispatch(&scope()?, command),
         Command::Copy(command) => copy::dispatch(load, command),
-        Command::Maintenance(options) => maintenance::run(&Scope::of(find()?.valid()?)?, &options),
+        Command::Maintenance(options) => {
+            maintenance::run(&Scope::of(find()?.valid()?.require_same_version()?)?, &options)
+        }
         Command::Asset(command) => asset::dispatch(loaded()?.database(), command),
         Command::Pause(args) => pause::pause(&scope()?, &args),
         Command::Resume(args) => pause::resume(&scope()?, &args),

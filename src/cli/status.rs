@@ -58,6 +58,10 @@ pub(crate) fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
         RequestOutcome::NoDaemon => {
             not_alive(format!("no daemon is running on {}", context.config().configured_path().display()))
         }
+        // The daemon responds. A failed probe would restart it before the operator has checked the upgrade.
+        RequestOutcome::OtherVersion(mismatch) => {
+            Health { alive: true, doing: format!("{mismatch}; {}", mismatch.fix()), stuck: vec![] }
+        }
         RequestOutcome::Forbidden(fault) | RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => {
             not_alive(fault.what)
         }
@@ -76,6 +80,7 @@ pub(crate) fn read(context: &Context) -> Result<Status, CliError> {
         RequestOutcome::Replied(reply) => return context::parse_reply(reply),
         RequestOutcome::NoDaemon if context.is_daemon_starting() => (DaemonState::Starting, STARTING.to_owned()),
         RequestOutcome::NoDaemon => return of_files(context, Silence::default()),
+        RequestOutcome::OtherVersion(mismatch) => return Err(mismatch.into()),
         RequestOutcome::Forbidden(fault) => (DaemonState::Running, fault.what),
         RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => (DaemonState::Halted, fault.what),
     };

@@ -25,7 +25,7 @@ use crate::cli::args::JsonFlag;
 use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::cli::report::Report;
-use crate::cli::{CliError, Exit, maintenance};
+use crate::cli::{CliError, Exit};
 use outboxd_admin::maintenance::lock;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::suggest;
@@ -55,9 +55,9 @@ impl Scope {
         Ok(Self::Tenants(Box::new(TenantSet::list(&context)?)))
     }
 
-    /// Like [`Scope::of`], but rejects a single file during its maintenance, and all files during theirs.
+    /// Like [`Scope::of`], but rejects a context that is not [available](Context::available).
     pub(super) fn available(context: Context) -> Result<Self, CliError> {
-        maintenance::reject_during_maintenance(context).and_then(Self::of)
+        context.available().and_then(Self::of)
     }
 
     /// Runs a command on the file and prints its report, or [repeats](TenantSet::repeat) it for each tenant.

@@ -89,9 +89,6 @@ pub(crate) enum ReloadOutcome {
     Unchanged,
     /// The running configuration remains in effect.
     Rejected,
-    /// A value from a newer daemon that this version does not know.
-    #[serde(other)]
-    Unknown,
 }
 
 impl ReloadOutcome {

@@ -180,12 +180,8 @@ pub(crate) fn execute(
             Outcome::Captures(vec![captures::add(tx, actor, definition, *dry_run, *skip_refused)?])
         }
         Request::CaptureRefresh { tables } => Outcome::Captures(captures::refresh(tx, actor, tables)?),
-        Request::CaptureBackfill { table, kind, idle: _ } => {
-            Outcome::Backfill(captures::backfill(tx, actor, table, *kind)?)
-        }
-        Request::CopyResync { table, id, idle: _ } => {
-            Outcome::Resync(captures::resync(tx, actor, table, id.as_deref(), now)?)
-        }
+        Request::CaptureBackfill { table, kind } => Outcome::Backfill(captures::backfill(tx, actor, table, *kind)?),
+        Request::CopyResync { table, id } => Outcome::Resync(captures::resync(tx, actor, table, id.as_deref(), now)?),
         Request::CaptureExclude { aggregate_type } => {
             Outcome::Exclusion(columns::advance(tx, aggregate_type)?.unwrap_or_default())
         }

@@ -3,6 +3,10 @@
 //! The daemon sends a [`Greeting`] first, and the client sends its request only after receiving it. Without a greeting,
 //! the client therefore knows that nothing will be executed later. Each request also carries a deadline after which it
 //! must not be started. Both sides limit message size and waiting time.
+//!
+//! A command talks only to a daemon of its own version, so messages need no compatibility between versions. Every
+//! version must still read the fields of [`DaemonIdentity`], the `v` of a request, and a [`Reply`] that has an error,
+//! because these report the mismatch.
 
 use std::time::Duration;
 
@@ -21,8 +25,11 @@ use outboxd_relay::webhook::removal::RemovalStep;
 use outboxd_store::outbox::replay::MissingEvent;
 use outboxd_store::suggestion::Target;
 
-/// The protocol version. Both sides reject any other.
-pub(crate) const VERSION: u32 = 1;
+/// The protocol version. Both sides reject any other. A command also rejects a daemon of another [`PACKAGE_VERSION`].
+pub(crate) const VERSION: u32 = 2;
+
+/// The version of this executable.
+pub(crate) const PACKAGE_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The maximum length of a line, which is enough for tens of thousands of IDs.
 pub(crate) const MAX_LINE_BYTES: usize = 4 * 1024 * 1024;
@@ -33,12 +40,33 @@ pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 /// The first line that the daemon sends on a connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Greeting {
-    pub outboxd: u32,
-    pub version: String,
-    pub pid: u32,
+    #[serde(flatten)]
+    pub daemon: DaemonIdentity,
     /// Why this client is rejected. If set, the daemon closes the connection after the greeting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Fault>,
+}
+
+/// The part of a [`Greeting`] that is the same in all versions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DaemonIdentity {
+    /// The daemon's [`VERSION`].
+    #[serde(rename = "outboxd")]
+    pub protocol: u32,
+    /// The daemon's [`PACKAGE_VERSION`].
+    pub version: String,
+    pub pid: u32,
+}
+
+impl DaemonIdentity {
+    pub(crate) fn of_this_process() -> Self {
+        Self { protocol: VERSION, version: PACKAGE_VERSION.into(), pid: std::process::id() }
+    }
+
+    /// Returns whether this executable may send requests to the daemon.
+    pub(crate) fn has_our_version(&self) -> bool {
+        self.protocol == VERSION && self.version == PACKAGE_VERSION
+    }
 }
 
 /// A request with its protocol version and deadline.
@@ -48,11 +76,9 @@ pub(crate) struct RequestEnvelope {
     /// The system time after which the daemon no longer starts the change.
     pub expires_at: Millis,
     /// The user who invoked `sudo`. Trusted only if the client is root.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sudo_user: Option<String>,
-    /// What the commands that the reply suggests must address. An older client sends none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub target: Option<Target>,
+    /// What the commands that the reply suggests must address.
+    pub target: Target,
     pub request: Request,
 }
 
@@ -84,10 +110,8 @@ pub(crate) enum Request {
     WebhookTest {
         name: String,
         sample: TestEvent,
-        /// The ID of a stored event to use instead. An older daemon rejects this and `dry_run`.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
+        /// The ID of a stored event to use instead.
         event: Option<String>,
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         dry_run: bool,
     },
     /// Lists a webhook's latest requests, newest first.
@@ -110,13 +134,10 @@ pub(crate) enum Request {
         ids: Vec<String>,
         reason: String,
         /// Discard the event even if the stream may already have stored it.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         even_if_stored: bool,
         /// Discard an event that has failed at the stream even if it is pending at a webhook.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         even_if_undelivered: bool,
         /// Keep only the IDs in the audit log, so that the space of the events is freed.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_backlog: bool,
         dry_run: bool,
     },
@@ -132,8 +153,7 @@ pub(crate) enum Request {
     EventsRepair {
         rows: Vec<MissingEvent>,
     },
-    /// A command for one webhook. It is a verb of its own, and not a field of the commands above, so that an older
-    /// daemon rejects it: serde ignores the unknown fields of `Resume`.
+    /// A command for one webhook.
     Webhook {
         name: String,
         action: WebhookAction,
@@ -163,7 +183,6 @@ pub(crate) enum Request {
         definition: capture::CaptureOptions,
         dry_run: bool,
         /// Report a table that cannot be captured as skipped instead of failing.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         skip_refused: bool,
     },
     CaptureRefresh {
@@ -174,16 +193,11 @@ pub(crate) enum Request {
     CaptureBackfill {
         table: String,
         kind: capture::backfill::BackfillKind,
-        /// Ignored. It asks the daemon of an earlier release for a longer transaction.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        idle: bool,
     },
     /// One transaction of a resync. Without the `id` of one, it begins.
     CopyResync {
         table: String,
         id: Option<String>,
-        /// As for a backfill.
-        idle: bool,
     },
     /// One transaction of removing excluded columns from the events of an aggregate type.
     CaptureExclude {
@@ -210,7 +224,6 @@ pub(crate) enum WebhookAction {
     Discard {
         ids: Vec<String>,
         reason: String,
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_backlog: bool,
         dry_run: bool,
     },
@@ -378,7 +391,7 @@ mod tests {
             v: VERSION,
             expires_at: 7,
             sudo_user: None,
-            target: None,
+            target: Target::default(),
             request: Request::EventsDiscard {
                 ids: vec!["a\nb".into()],
                 reason: "why".into(),
@@ -395,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn narrowed_command_has_a_verb_that_older_daemons_reject() {
+    fn command_is_narrowed_only_if_a_webhook_is_given() {
         let retry = Request::EventsRetry { ids: vec!["a".into()], dry_run: false };
         for plain in [Request::Resume, Request::Pause { for_ms: None }, retry] {
             assert_eq!(plain.clone().narrowed(None), plain);

@@ -29,7 +29,6 @@ use outboxd_event::{Millis, PendingEvent};
 use outboxd_store::outbox::rows;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::suggest;
-use outboxd_store::suggestion::Target;
 
 /// The delay between attempts to bind. The socket may belong to another daemon on the same database, which may exit.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -120,8 +119,8 @@ struct ControlHandler {
 }
 
 impl RequestHandler for ControlHandler {
-    async fn handle(&self, uid: u32, mut envelope: RequestEnvelope) -> Reply {
-        let target = envelope.target.take().map_or_else(Target::current, Arc::new);
+    async fn handle(&self, uid: u32, envelope: RequestEnvelope) -> Reply {
+        let target = Arc::new(envelope.target.clone());
         target.scope(self.answer(uid, envelope)).await
     }
 

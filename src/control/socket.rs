@@ -22,10 +22,11 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::control::client;
-use crate::control::protocol::{self, Fault, Greeting, MAX_LINE_BYTES, Reply, RequestEnvelope};
+use crate::control::protocol::{self, DaemonIdentity, Fault, Greeting, MAX_LINE_BYTES, Reply, RequestEnvelope};
 use crate::exit::Exit;
 use crate::limits::SOCKET_PATH;
 use crate::platform;
+use crate::status::supervision::Supervision;
 use outboxd_event::fnv1a;
 use outboxd_tenants::pattern::TenantPattern;
 
@@ -297,12 +298,7 @@ async fn serve_connection(
 ) -> io::Result<()> {
     let daemon = rustix::process::geteuid().as_raw();
     let (reader, mut writer) = stream.into_split();
-    let mut greeting = Greeting {
-        outboxd: protocol::VERSION,
-        version: env!("CARGO_PKG_VERSION").into(),
-        pid: std::process::id(),
-        refused: None,
-    };
+    let mut greeting = Greeting { daemon: DaemonIdentity::of_this_process(), refused: None };
     if !may_operate(uid, daemon, handler.owner()) {
         greeting.refused = Some(Fault::unavailable(
             format!("uid {uid} is not allowed to control the daemon"),
@@ -327,26 +323,39 @@ async fn serve_connection(
         if line.last() != Some(&b'\n') {
             return send(&mut writer, &Reply::failed(malformed("the line is too long or incomplete"))).await;
         }
-        let envelope = match serde_json::from_slice::<RequestEnvelope>(&line) {
-            Ok(envelope) if envelope.v == protocol::VERSION => envelope,
-            Ok(other) => {
-                let what = format!(
-                    "the daemon speaks version {} of the control protocol, but this command speaks version {}",
-                    protocol::VERSION,
-                    other.v
-                );
-                let fault = Fault::unavailable(
-                    what,
-                    "use the same outboxd version as the running daemon, or restart the daemon",
-                );
-                return send(&mut writer, &Reply::failed(fault)).await;
-            }
-            Err(error) => return send(&mut writer, &Reply::failed(malformed(&error.to_string()))).await,
+        let envelope = match parse_request(&line) {
+            Ok(envelope) => envelope,
+            Err(fault) => return send(&mut writer, &Reply::failed(fault)).await,
         };
         // A request runs to completion even if the client disconnects, so that it is never left half done.
         let reply = handler.handle(uid, envelope).await;
         send(&mut writer, &reply).await?;
     }
+}
+
+/// Checks the protocol version first, because the rest of another version's request may not parse.
+fn parse_request(line: &[u8]) -> Result<RequestEnvelope, Fault> {
+    #[derive(serde::Deserialize)]
+    struct Versioned {
+        v: u32,
+    }
+
+    let unparsable = |error: serde_json::Error| malformed(&error.to_string());
+    let Versioned { v } = serde_json::from_slice(line).map_err(unparsable)?;
+    if v != protocol::VERSION {
+        let DaemonIdentity { protocol, version, pid } = DaemonIdentity::of_this_process();
+        return Err(Fault::unavailable(
+            format!(
+                "the daemon (pid {pid}) is outboxd {version} and speaks version {protocol} of the control protocol, but \
+                 this command speaks version {v}"
+            ),
+            format!(
+                "use the daemon's executable, or, if this command is newer, {}",
+                Supervision::of(Some(pid)).instruction("restart")
+            ),
+        ));
+    }
+    serde_json::from_slice(line).map_err(unparsable)
 }
 
 fn malformed(why: &str) -> Fault {

@@ -58,7 +58,6 @@ pub(crate) struct LoggedRequest {
     /// The IDs of its events.
     pub events: Vec<String>,
     /// The type and the aggregate of each of these events, in the same order.
-    #[serde(default)]
     pub event_details: Vec<LoggedEvent>,
     pub method: String,
     /// The segments that `path` appended to the URL, whose own path may be a secret.

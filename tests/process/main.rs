@@ -44,6 +44,7 @@ mod lifecycle;
 mod maintenance;
 mod memory_limits;
 mod operator;
+mod other_version;
 mod outage;
 mod poison;
 mod polling;

@@ -317,7 +317,7 @@ impl<'a> Backfill<'a> {
         result.rows = 0;
         while !result.finished {
             let started = Instant::now();
-            let request = Request::CaptureBackfill { table: result.table.clone(), kind: self.kind, idle: false };
+            let request = Request::CaptureBackfill { table: result.table.clone(), kind: self.kind };
             let BackfillStep { progress: slice, alone, .. } = self.session.change(&request)?;
             self.progress.advance(slice.rows.unsigned_abs());
             self.events += slice.rows;

@@ -134,7 +134,7 @@ impl<'a> Resync<'a> {
     fn step(&mut self, table: &str, id: Option<&str>) -> Result<ResyncStep, CliError> {
         let started = Instant::now();
         let mut interval = POLL_INTERVALS[0];
-        let request = Request::CopyResync { table: table.into(), id: id.map(String::from), idle: false };
+        let request = Request::CopyResync { table: table.into(), id: id.map(String::from) };
         loop {
             match self.session.change(&request) {
                 Err(error) if error.exit == Exit::Unavailable && started.elapsed() < STALL_TIMEOUT => {

@@ -12,9 +12,7 @@ use crate::cli::report::{Output, Report};
 use crate::cli::tenants::identity::{self, RestoredSource};
 use crate::cli::tenants::selection;
 use crate::cli::{CliError, render, verify};
-use crate::control::protocol::Request;
 use crate::daemon::restore_check;
-use crate::status::document::Status;
 use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::restore::PreparedRestore;
 use outboxd_setup::backup::{self, BackupReport};
@@ -71,7 +69,7 @@ pub(super) fn restore(context: &Context, copy: &Path) -> Result<Restored, CliErr
     }
     let _lock = super::exclude_daemon(context)?;
     // A tenant's daemon only looks at the file to find out that it is locked.
-    let processes = processes::list(path, daemon_pid(context));
+    let processes = processes::list(path, context.daemon_pid());
     if let Some(process) = processes.first() {
         let message = format!("{process} has {} open; nothing was changed", path.display());
         return Err(CliError::failure(message).fix("stop every process that uses the database and try again"));
@@ -122,10 +120,6 @@ impl Report for Restored {
             ));
         }
     }
-}
-
-fn daemon_pid(context: &Context) -> Option<u32> {
-    context.ask::<Status>(&Request::Status).ok()??.pid
 }
 
 /// Reconciles a restored file with the stream, and describes the result.

@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 use crate::cli::context::{self, Context};
 use crate::cli::first_pass::FirstPassWait;
 use crate::cli::lab::PrivateServer;
-use crate::cli::{CliError, Exit, access, maintenance, render, run, verify};
+use crate::cli::{CliError, Exit, access, render, run, verify};
 use crate::config::{self, LoadOptions, LoadedConfig, PrivateBroker, UNIX_PREFIX};
 use crate::daemon::embedded::{self, EmbeddedDaemon};
 use crate::daemon::{self, RunOptions};
@@ -83,7 +83,7 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
     if is_external {
         load.capture = std::mem::take(&mut tables);
     }
-    let context = maintenance::reject_during_maintenance(Context::load_any(&load)?.valid()?)?;
+    let context = Context::load_any(&load)?.valid()?.available()?;
     if let Some(pattern) = context.config().tenant_pattern() {
         return Err(CliError::usage(format!("dev works on one database, and {pattern} is a pattern")).fix(format!(
             "pass the path of one tenant's file to --database, or serve them all with `{run}`",

@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use super::{Steps, is_gone};
-use crate::cli::context::Context;
+use crate::cli::context::{self, Context};
 use crate::cli::tenants::{FileUse, TenantSet};
 use crate::cli::{CliError, Exit};
+use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use crate::status::document::Status;
 use crate::telemetry::shared_status::DaemonState;
@@ -63,19 +64,28 @@ fn is_skipped(error: &StoreError) -> bool {
     error.is_corruption() || matches!(error, StoreError::NoTables { .. })
 }
 
-/// A daemon of an earlier release knows only the locks of single files, and would open them again at once.
+/// Waits until the daemon has noticed the directory's lock, so that it opens no file again.
 fn wait_for_daemon(context: &Context) -> Result<(), CliError> {
     let started = Instant::now();
-    // The locks work even if this user may not ask the daemon.
-    while let Ok(Some(status)) = context.ask::<Status>(&Request::Status)
-        && status.state != DaemonState::Maintenance
-    {
+    loop {
+        let status = match context.send(&Request::Status) {
+            RequestOutcome::Replied(reply) => context::parse_reply::<Status>(reply).ok(),
+            // Nothing shows that such a daemon heeds the lock.
+            RequestOutcome::OtherVersion(mismatch) => return Err(mismatch.into()),
+            // The locks work even if this user may not ask the daemon.
+            RequestOutcome::NoDaemon
+            | RequestOutcome::Forbidden(_)
+            | RequestOutcome::Unresponsive(_)
+            | RequestOutcome::Unknown(_) => None,
+        };
+        if status.is_none_or(|status| status.state == DaemonState::Maintenance) {
+            return Ok(());
+        }
         if started.elapsed() > NOTICE_TIMEOUT {
-            let message = "the daemon does not respond to a maintenance of all tenants, probably because it runs an \
-                           earlier release";
-            return Err(CliError::failure(message).fix("restart or stop the daemon, and try again"));
+            let seconds = NOTICE_TIMEOUT.as_secs();
+            let message = format!("the daemon has not noticed the maintenance of all tenants within {seconds} s");
+            return Err(CliError::failure(message).fix("check the daemon's log, or stop the daemon, and try again"));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    Ok(())
 }

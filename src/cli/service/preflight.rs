@@ -19,9 +19,6 @@ use crate::cli::context::Context;
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::config::Config;
-use crate::control::client::RequestOutcome;
-use crate::control::protocol::Request;
-use crate::status::document::Status;
 use outboxd_capture::external::reader;
 use outboxd_store::sqlite::connection::{parent_dir, sidecar};
 use outboxd_store::sqlite::{lock_file, permissions};
@@ -30,17 +27,12 @@ use outboxd_store::suggestion::Target;
 /// Fails if a daemon serves the database and is not the process `own_pid` of the unit.
 pub(super) fn ensure_no_other_daemon(context: &Context, unit: &Unit, own_pid: Option<u32>) -> Result<(), Refusal> {
     let other = |pid| Err(Refusal::OtherDaemon { unit: unit.clone(), database: context.database().to_owned(), pid });
-    let is_served = match context.send(&Request::Status) {
-        RequestOutcome::Replied(reply) => {
-            let pid = crate::cli::context::parse_reply::<Status>(reply).ok().and_then(|status| status.pid);
-            if pid.is_some() && pid != own_pid {
-                return other(pid);
-            }
-            true
-        }
-        RequestOutcome::NoDaemon => context.is_daemon_starting() || lock_file::has_relay(context.database()),
-        RequestOutcome::Forbidden(_) | RequestOutcome::Unresponsive(_) | RequestOutcome::Unknown(_) => true,
-    };
+    // During an upgrade, the unit's daemon is of another version.
+    let pid = context.daemon_pid();
+    if pid.is_some() && pid != own_pid {
+        return other(pid);
+    }
+    let is_served = context.has_daemon() || lock_file::has_relay(context.database());
     // The unit's own daemon does not answer while it starts or hangs, or after `admin.socket` has been edited.
     if is_served && own_pid.is_none() { other(None) } else { Ok(()) }
 }

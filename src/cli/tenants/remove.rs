@@ -11,7 +11,7 @@ use crate::cli::args::ChangeFlags;
 use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::cli::report::{Output, Report};
-use crate::cli::{CliError, confirm, maintenance};
+use crate::cli::{CliError, confirm};
 use crate::config::LoadOptions;
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
@@ -56,7 +56,7 @@ pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs) -> Result<Te
     let all = Context::load_quietly(load).map_err(|problems| context::report_problems(&problems))?.valid()?;
     let files = TenantFiles::new(&selection::require_pattern(all.config())?, name);
     let context = all.select(&LoadOptions { tenant: Some(name.into()), ..load.clone() }, Presence::Required)?;
-    let context = maintenance::reject_during_maintenance(context)?;
+    let context = context.available()?;
     // Reading the file can create files beside it.
     let listed = files.list();
     let kept = Vec::from_iter(files.link_target().map(Path::to_owned).into_iter().chain(files.backups()));

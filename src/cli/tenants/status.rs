@@ -102,6 +102,7 @@ fn ask_daemon(context: &Context) -> Result<Option<Vec<TenantSummary>>, CliError>
             match context.send(&Request::Tenants { search: String::new(), offset, limit: usize::MAX }) {
                 RequestOutcome::Replied(reply) => context::parse_reply(reply)?,
                 RequestOutcome::NoDaemon => return Ok(None),
+                RequestOutcome::OtherVersion(mismatch) => return Err(mismatch.into()),
                 RequestOutcome::Forbidden(fault)
                 | RequestOutcome::Unresponsive(fault)
                 | RequestOutcome::Unknown(fault) => {

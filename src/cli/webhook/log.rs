@@ -2,11 +2,11 @@
 
 use serde::Serialize;
 
+use crate::cli::CliError;
 use crate::cli::args::JsonFlag;
 use crate::cli::context::Context;
 use crate::cli::render::{Listing, cells};
 use crate::cli::report::{Output, Report};
-use crate::cli::{CliError, Exit};
 use crate::control::protocol::Request;
 use crate::telemetry::request_log::{LoggedRequest, RequestFilter};
 use outboxd_store::suggest;
@@ -44,21 +44,13 @@ pub(super) fn log(context: &Context, args: &LogArgs) -> Result<RequestList, CliE
         only_failed: args.failed,
         limit: args.limit as usize,
     };
-    match context.ask(&Request::WebhookLog { name: args.name.clone(), filter }) {
-        Ok(Some(requests)) => Ok(RequestList { requests, event: args.event.clone() }),
-        Ok(None) => Err(CliError::unavailable(
-            "no daemon is running, and requests are only logged in the daemon's memory",
-        )
-        .fix(format!(
-            "start the daemon, or see the state and the last error of each event with `{}`",
-            suggest!(EventsList, "--webhook", &args.name)
-        ))),
-        // The daemon cannot parse the request.
-        Err(error) if error.exit == Exit::Internal => {
-            Err(CliError::failure("the running daemon is from an earlier release, which does not log its requests")
-                .fix("restart the daemon"))
-        }
-        Err(error) => Err(error),
+    match context.ask(&Request::WebhookLog { name: args.name.clone(), filter })? {
+        Some(requests) => Ok(RequestList { requests, event: args.event.clone() }),
+        None => Err(CliError::unavailable("no daemon is running, and requests are only logged in the daemon's memory")
+            .fix(format!(
+                "start the daemon, or see the state and the last error of each event with `{}`",
+                suggest!(EventsList, "--webhook", &args.name)
+            ))),
     }
 }
 

@@ -9,7 +9,7 @@ use clap::Subcommand;
 
 use crate::cli::args::{ChangeFlags, JsonFlag};
 use crate::cli::context::Context;
-use crate::cli::{CliError, Exit, maintenance};
+use crate::cli::{CliError, Exit};
 use crate::config::LoadOptions;
 
 #[derive(Debug, Subcommand)]
@@ -35,10 +35,12 @@ pub(super) enum WebhookCommand {
 pub(super) fn dispatch(load: &LoadOptions, command: WebhookCommand) -> Result<Exit, CliError> {
     match command {
         WebhookCommand::List { json } => {
-            json.print(&list::list(&Context::load_any(load).and_then(maintenance::reject_during_maintenance)?)?)
+            json.print(&list::list(&Context::load_any(load).and_then(Context::available)?)?)
         }
         WebhookCommand::Log(args) => args.json.print(&log::log(&Context::load_any(load)?, &args)?),
-        WebhookCommand::Test(args) => args.json.print(&test::test(Context::load_any(load)?.valid()?, &args)?),
+        WebhookCommand::Test(args) => {
+            args.json.print(&test::test(Context::load_any(load)?.valid()?.require_same_version()?, &args)?)
+        }
         WebhookCommand::Remove { name, change } => change.json.print(&remove::remove(load, &name, change.dry_run)?),
     }
 }

@@ -1,10 +1,10 @@
 //! `outboxd webhook remove`.
 
+use crate::cli::CliError;
 use crate::cli::context::{self, Context};
 use crate::cli::control::{self, Session};
 use crate::cli::progress::Progress;
 use crate::cli::report::{Output, Report};
-use crate::cli::{CliError, maintenance};
 use crate::config::LoadOptions;
 use crate::control::operate::{WebhookRemoved, series};
 use crate::control::protocol::Request;
@@ -14,7 +14,7 @@ use outboxd_setup::direct;
 use outboxd_store::suggest;
 
 pub(super) fn remove(load: &LoadOptions, name: &str, dry_run: bool) -> Result<WebhookRemoved, CliError> {
-    let context = &Context::load_lenient(load).and_then(maintenance::reject_during_maintenance)?;
+    let context = &Context::load_lenient(load).and_then(Context::available)?;
     let webhooks = &context.config().webhooks;
     let uses_nats = context.uses_nats();
     if context.config().webhook(name).is_some() {

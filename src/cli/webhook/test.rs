@@ -95,20 +95,8 @@ fn ask_daemon(context: &Context, sample: TestEvent, args: &TestArgs) -> Result<T
         };
         return Err(if name == DEFAULT_WEBHOOK { error.fix(fix()) } else { error });
     }
-    match context.ask(&Request::WebhookTest {
-        name: name.into(),
-        sample,
-        event: args.event.clone(),
-        dry_run: args.dry_run,
-    }) {
-        Ok(test) => test.ok_or_else(|| CliError::unavailable("the daemon has exited; nothing was sent")),
-        // The daemon cannot parse the request.
-        Err(error) if error.exit == Exit::Internal => {
-            Err(CliError::failure(format!("the running daemon is from an earlier release, and cannot test {name}"))
-                .fix(format!("restart the daemon, or {}", own_url())))
-        }
-        Err(error) => Err(error),
-    }
+    let request = Request::WebhookTest { name: name.into(), sample, event: args.event.clone(), dry_run: args.dry_run };
+    context.ask(&request)?.ok_or_else(|| CliError::unavailable("the daemon has exited; nothing was sent"))
 }
 
 /// Returns the source of this database. An endpoint can also be tested before the database exists.

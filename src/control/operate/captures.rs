@@ -61,7 +61,7 @@ fn record_missed(tx: &Transaction<'_>, result: CaptureResult) -> Result<CaptureR
 /// Runs one transaction of a backfill.
 pub(super) fn backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: BackfillKind) -> Result<BackfillStep> {
     let progress = backfill::write_chunk(tx, actor, table, kind, time_budget(tx))?;
-    Ok(BackfillStep { progress, data_version: Some(backfill::data_version(tx)?), alone: is_alone(tx) })
+    Ok(BackfillStep { progress, alone: is_alone(tx) })
 }
 
 /// Runs one transaction of a resync.
@@ -76,7 +76,7 @@ pub(super) fn resync(
         None => resync::start(tx, actor, table)?,
         Some(id) => resync::scan(tx, table, id, time_budget(tx), now)?,
     };
-    Ok(ResyncStep { progress, data_version: backfill::data_version(tx)?, alone: is_alone(tx) })
+    Ok(ResyncStep { progress, alone: is_alone(tx) })
 }
 
 fn time_budget(tx: &Transaction<'_>) -> Duration {

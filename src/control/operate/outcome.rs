@@ -194,10 +194,6 @@ pub(crate) enum RowState {
     Dead,
     /// It was not changed.
     Left,
-    /// A value from a newer daemon that this version does not know.
-    #[serde(other)]
-    #[schemars(skip)]
-    Unknown,
 }
 
 impl RowState {
@@ -230,18 +226,14 @@ impl fmt::Display for RowState {
 pub(crate) struct BackfillStep {
     #[serde(flatten)]
     pub progress: BackfillProgress,
-    /// Changes when another process commits. Only the commands of earlier releases read it.
-    pub data_version: Option<i64>,
     /// Whether no other process has the database open.
-    #[serde(default)]
     pub alone: bool,
 }
 
-/// One transaction of a resync. The other fields are as in a [`BackfillStep`].
+/// One transaction of a resync. `alone` is as in a [`BackfillStep`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ResyncStep {
     pub progress: ResyncProgress,
-    pub data_version: i64,
     pub alone: bool,
 }
 
@@ -306,8 +298,6 @@ impl WebhookRemoved {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use RowState::{Dead, Left, Pending};
 
@@ -321,15 +311,5 @@ mod tests {
         assert_eq!(exit(&[Left, Dead]), Exit::Failure);
         assert_eq!(exit(&[]), Exit::Ok);
         assert_eq!(Outcome::Paused(Paused { paused_until: PauseEnd::OnResume, obeyed: true }).exit(), Exit::Ok);
-    }
-
-    #[test]
-    fn replies_of_other_releases_are_understood() {
-        let rows = json!([{"id": 7, "state": "archived", "detail": "", "since": 1}]);
-        let rows: Vec<RowOutcome> = serde_json::from_value(rows).unwrap();
-        assert_eq!(rows, [RowOutcome::new(7, RowState::Unknown, "")]);
-        let step = json!({"table": "t", "event_type": "t.snapshot", "rows": 2, "finished": true});
-        let step: BackfillStep = serde_json::from_value(step).unwrap();
-        assert_eq!((step.progress.rows, step.data_version, step.alone), (2, None, false));
     }
 }

@@ -144,7 +144,7 @@ async fn malformed_requests_get_an_error_and_are_disconnected() {
             received
         })
     };
-    let other = format!("{{\"v\":{},\"expires_at\":0,\"request\":{{\"verb\":\"status\"}}}}\n", VERSION + 1);
+    let other = format!("{{\"v\":{},\"expires_at\":0,\"request\":{{\"verb\":\"other\"}}}}\n", VERSION + 1);
     for (bytes, word) in [(b"what?\n".to_vec(), "did not understand"), (other.into_bytes(), "speaks version")] {
         let received = talk(bytes).await.unwrap();
         assert_eq!(received.lines().count(), 2, "expected a greeting and a reply: {received}");

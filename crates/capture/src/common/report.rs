@@ -96,10 +96,8 @@ impl PartialEq<&str> for DriftState {
     }
 }
 
-/// The result of adding, refreshing or removing a capture, or of a dry run. The daemon of an earlier release omits
-/// some fields.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+/// The result of adding, refreshing or removing a capture, or of a dry run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaptureResult {
     pub table: String,
     #[serde(rename = "type")]
@@ -107,7 +105,7 @@ pub struct CaptureResult {
     pub state: CaptureState,
     pub detail: String,
     /// In a dry run, the statements that create the triggers and register the capture.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sql: Vec<String>,
     pub warnings: Vec<String>,
     /// Whether row changes may have produced no event, or an incomplete one.
@@ -125,7 +123,18 @@ pub struct CaptureResult {
 
 impl CaptureResult {
     pub(crate) fn new(table: &str, aggregate_type: &str, state: CaptureState, detail: String) -> Self {
-        Self { table: table.into(), aggregate_type: aggregate_type.into(), state, detail, ..Self::default() }
+        Self {
+            table: table.into(),
+            aggregate_type: aggregate_type.into(),
+            state,
+            detail,
+            sql: Vec::new(),
+            warnings: Vec::new(),
+            missed: false,
+            excluded: None,
+            differences: Vec::new(),
+            added: Vec::new(),
+        }
     }
 
     /// Returns the result for a table that cannot be captured.
@@ -135,7 +144,7 @@ impl CaptureResult {
 }
 
 /// What a command did with the capture of one table.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CaptureState {
     Captured,
@@ -143,10 +152,6 @@ pub enum CaptureState {
     Unchanged,
     Skipped,
     Removed,
-    /// A value from a newer daemon that this version does not know.
-    #[default]
-    #[serde(other)]
-    Unknown,
 }
 
 impl fmt::Display for CaptureState {

@@ -119,11 +119,6 @@ pub fn existing_tables(conn: &Connection) -> Result<Vec<String>> {
     conn.fetch_all(SQL, [super::triggers::name("insert", "")], |r| r.get(0)).step(STEP)
 }
 
-/// Returns a number that changes when another connection commits.
-pub fn data_version(conn: &Connection) -> Result<i64> {
-    conn.fetch_one("PRAGMA data_version", [], |r| r.get(0)).step(STEP)
-}
-
 /// Deletes the cursors of a table. Called when its triggers are recreated or dropped.
 pub(crate) fn clear_cursor(tx: &Transaction<'_>, table: &str) -> Result<()> {
     const SQL: &str = "DELETE FROM outboxd_meta WHERE key COLLATE NOCASE IN (?2 || ?1, ?3 || ?1, ?4 || ?1)";

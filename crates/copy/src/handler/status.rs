@@ -104,10 +104,6 @@ pub enum SourceConflict {
         /// Its current name.
         to: String,
     },
-    /// A value from a newer daemon that this version does not know.
-    #[serde(other)]
-    #[schemars(skip)]
-    Unknown,
 }
 
 impl SourceConflict {
@@ -200,7 +196,6 @@ impl fmt::Display for SourceConflict {
                     suggest!(CopyMove, from, to)
                 )
             }
-            Self::Unknown => f.write_str("a newer version of outboxd has found a conflict between sources"),
         }
     }
 }

@@ -32,7 +32,7 @@ pub struct ReplayOrder {
     stored_until: i64,
     newest_record: Option<Millis>,
     pruned_until: Option<Millis>,
-    /// See [`digest_for`].
+    /// The [digest](digest::of_handlers) that the daemon's handlers must have.
     handlers: u64,
 }
 
@@ -41,7 +41,7 @@ pub struct ReplayOrder {
 /// # Errors
 /// Returns a [`Refusal`] if something has changed since the preview.
 pub fn begin(tx: &Transaction<'_>, inbox: &Inbox, order: &ReplayOrder, actor: &str, now: Millis) -> Result<Replay> {
-    if digest_for(inbox, &order.selection) != order.handlers {
+    if digest::of_handlers(&inbox.settings) != order.handlers {
         return Err(Refusal::OtherHandlers.into());
     }
     if order.expected.has_lost_subjects(&inbox.settings) {
@@ -101,12 +101,6 @@ fn check_deliveries(conn: &Connection, inbox: &Inbox, selection: &Selection, aft
         }
     }
     Ok(())
-}
-
-/// Returns the [digest](digest::of_handlers) that the daemon's handlers must have. It differs for a selection by source,
-/// so that a daemon of an earlier release refuses the replay instead of running the events of all sources.
-fn digest_for(inbox: &Inbox, selection: &Selection) -> u64 {
-    digest::of_handlers(&inbox.settings) ^ u64::from(selection.source.is_some())
 }
 
 /// Returns the key of a durable's replay in progress, or else of its interrupted one. The durable need not be configured

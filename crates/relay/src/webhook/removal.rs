@@ -42,7 +42,6 @@ pub struct RemovalStep {
     pub is_unconfigured: bool,
     /// Whether that configuration has no other destination. Without this, the removal of the last webhook leaves the
     /// events that it has not read pending, for a stream or a webhook that has not started yet.
-    #[serde(default)]
     pub is_last_destination: bool,
 }
 

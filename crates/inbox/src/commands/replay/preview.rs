@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 
-use super::{ReplayOrder, check_deliveries, check_inbox, digest_for};
+use super::{ReplayOrder, check_deliveries, check_inbox};
 use crate::apply::evidence::Evidence;
 use crate::handlers::inboxes::Inbox;
 use crate::handlers::sql;
@@ -355,7 +355,7 @@ impl<'a> Preview<'a> {
         let lost_period = self.lost_period();
         let mut late_sources = self.coverage.late_sources;
         late_sources.retain(|_, earliest| self.lost_until.is_none_or(|until| until < *earliest));
-        let handlers = digest_for(self.inbox, &self.selection);
+        let handlers = digest::of_handlers(&self.inbox.settings);
         let position = self.progress.position;
         let may_lack_history = self.selection.from.is_some_and(|from| head.may_have_removed(from));
         let configured = self.handlers.keys().filter_map(|index| self.inbox.settings.handlers.get(*index));
