@@ -103,11 +103,13 @@ fn status_and_doctor_agree_on_what_the_database_shows_without_a_daemon() {
         ("paused", "daemon", "paused until resume"),
         ("events_failed", "failed events", "1 failed"),
         ("dead_letters", "inbound dead letters", "1 waiting"),
-        ("changes_uncaptured", "captured tables", "orders"),
         ("wal_orphaned", "orphaned WAL", "replaced-20260101120000-wal"),
     ] {
         assert_views_agree(&node, kind, check, detail);
     }
+    // `doctor` examines the triggers itself, as `db check` does.
+    assert!(has_problem(&node.status().expect("get status"), "changes_uncaptured"));
+    DoctorReport::run(&node).assert_finding("captured tables", "fail", "orders", "");
     execute(&node, "DROP VIEW outboxd_emit");
     assert_views_agree(&node, "objects_missing", "schema", "outboxd_emit");
 }
