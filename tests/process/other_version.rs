@@ -61,6 +61,7 @@ fn commands_are_refused_and_write_nothing() {
     let world = World::new();
     let mut node = world.node("plant");
     let daemon = MockDaemon::older(&mut node);
+    let audit_entries = query_string(&node.database(), "SELECT '' || count(*) FROM outboxd_audit");
     let before = std::fs::read(node.database()).expect("read");
     for command in [
         "pause",
@@ -79,7 +80,7 @@ fn commands_are_refused_and_write_nothing() {
         assert_refused(&node, command);
     }
     assert!(std::fs::read(node.database()).expect("read") == before, "the database has changed");
-    assert_eq!(query_string(&node.database(), "SELECT '' || count(*) FROM outboxd_audit WHERE verb = 'pause'"), "0");
+    assert_eq!(query_string(&node.database(), "SELECT '' || count(*) FROM outboxd_audit"), audit_entries);
     daemon.assert_no_request();
 }
 
