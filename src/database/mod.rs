@@ -3,6 +3,7 @@
 //!
 //! Reads go through [`Store`]. Every write transaction goes through [`Writer`].
 
+pub(crate) mod actor_tasks;
 pub(crate) mod baseline;
 pub(crate) mod checkpointer;
 pub(crate) mod commit_watcher;

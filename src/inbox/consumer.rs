@@ -13,14 +13,13 @@ mod http_delivery;
 mod replay;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use ractor::{Actor, ActorRef, RpcReplyPort};
 use tokio::sync::{Notify, watch};
-use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use crate::database::actor_tasks::{Timer, spawn_input};
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext, LeaderStatus, forward_changes};
 use crate::limits;
@@ -98,7 +97,7 @@ pub struct ConsumerState {
     machine: ConsumerStateMachine<DeliveryReceipt>,
     /// The origin of the state machine's monotonic clock.
     started: Instant,
-    timer: Option<AbortHandle>,
+    timer: Timer<ConsumerMsg>,
     http: HttpDeliveries,
     /// The waiting events as of the last commit.
     waiting: WaitingSummary,
@@ -122,13 +121,13 @@ impl Actor for Consumer {
             ConsumerMsg::Leadership(*status)
         }));
         Ok(ConsumerState {
+            timer: Timer::new(myself.clone(), || ConsumerMsg::Wake),
             args,
             myself,
             heartbeat,
             subscription: None,
             machine: ConsumerStateMachine::default(),
             started: Instant::now(),
-            timer: None,
             http: HttpDeliveries::default(),
             waiting: WaitingSummary::default(),
             commits: CommitLog::default(),
@@ -186,15 +185,8 @@ impl ConsumerState {
                 }
                 ConsumerEffect::WriteFailed(error) => self.report_failed_write(&error),
                 ConsumerEffect::Unsubscribe => self.subscription = None,
-                ConsumerEffect::WakeAt(at) => self.wake_after(at.saturating_sub(environment.monotonic)),
+                ConsumerEffect::WakeAt(at) => self.timer.wake_after(at.saturating_sub(environment.monotonic)),
             }
-        }
-    }
-
-    fn wake_after(&mut self, delay: Duration) {
-        let timer = self.myself.send_after(delay, || ConsumerMsg::Wake).abort_handle();
-        if let Some(previous) = self.timer.replace(timer) {
-            previous.abort();
         }
     }
 
@@ -303,8 +295,7 @@ impl ConsumerState {
         let posted = self.posted_rows();
         let store = self.args.context.store.clone();
         let writer = self.args.context.writer.clone();
-        let myself = self.myself.clone();
-        tokio::spawn(async move {
+        let write = async move {
             let mut has_run = false;
             let work = move |tx: &rusqlite::Transaction<'_>| {
                 if std::mem::replace(&mut has_run, true) {
@@ -317,10 +308,10 @@ impl ConsumerState {
                 outboxd_capture::inline::reconcile::inbound::track(tx)?;
                 job.run(tx, &inbox, clock.now(), budget)
             };
-            let result = writer.write(kind, work).await;
-            // If the consumer has stopped, the messages are redelivered and recognized as duplicates.
-            let _ = myself.cast(ConsumerMsg::Written(Box::new(result)));
-        });
+            writer.write(kind, work).await
+        };
+        // If the consumer has stopped, the messages are redelivered and recognized as duplicates.
+        spawn_input(&self.myself, write, |result| ConsumerMsg::Written(Box::new(result)));
     }
 
     /// Updates the metrics, the log and the status after a commit.

@@ -7,7 +7,8 @@
 //! - `webhook` posts events to one HTTP endpoint.
 //!
 //! The actors only perform I/O. Their decisions are made by the state machines in the `leader`, `publisher` and
-//! `webhook` modules of `outboxd_relay`.
+//! `webhook` modules of `outboxd_relay`. If one of an actor's [tasks](crate::database::actor_tasks) panics, the actor
+//! crashes and is restarted.
 
 pub mod publisher;
 pub(crate) mod reporter;

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use ractor::{Actor, ActorRef, RpcReplyPort};
 use rusqlite::{Connection, Transaction};
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
 
+use crate::database::actor_tasks::{self, Timer};
 use crate::database::pool::Store;
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, forward_changes};
@@ -72,8 +72,8 @@ pub(crate) struct PublisherState {
     rate_share: Option<RateShare>,
     /// Empty between messages, and kept to reuse its allocation.
     effects: Vec<PublisherEffect>,
-    /// The time of the next [`PublisherInput::Tick`] and the task that sends it.
-    timer: Option<(Millis, AbortHandle)>,
+    /// Sends the next [`PublisherInput::Tick`]. Its times are those of the system clock.
+    timer: Timer<PublisherMsg>,
     /// The callers that wait for the drain to finish.
     drain_replies: Vec<RpcReplyPort<()>>,
 }
@@ -117,20 +117,11 @@ impl Actor for Publisher {
             PublisherMsg::Input(PublisherInput::Wake)
         }));
         let started_at = Instant::now();
+        let timer = Timer::new(myself.clone(), || PublisherMsg::Input(PublisherInput::Tick));
         let effects = Vec::new();
         let drain_replies = Vec::new();
         let rate_share = args.broker.shared_rate_limiter(args.machine.partition()).map(RateShare::join);
-        Ok(PublisherState {
-            args,
-            started_at,
-            myself,
-            connection,
-            sender,
-            rate_share,
-            effects,
-            timer: None,
-            drain_replies,
-        })
+        Ok(PublisherState { args, started_at, myself, connection, sender, rate_share, effects, timer, drain_replies })
     }
 
     async fn handle(
@@ -148,7 +139,7 @@ impl Actor for Publisher {
             }
         };
         if matches!(input, PublisherInput::Tick) {
-            state.timer = None;
+            state.timer.on_tick();
         }
         state.step(input);
         let PublisherArgs { machine, heartbeat, .. } = &state.args;
@@ -312,12 +303,8 @@ impl PublisherState {
         });
     }
 
-    /// Runs `work` in a task and sends its output to this actor.
     fn spawn_input(&self, work: impl Future<Output = PublisherInput> + Send + 'static) {
-        let actor = self.myself.clone();
-        tokio::spawn(async move {
-            let _ = actor.cast(PublisherMsg::Input(work.await));
-        });
+        actor_tasks::spawn_input(&self.myself, work, PublisherMsg::Input);
     }
 
     fn spawn_event_read<T: HasEvents + Send + 'static>(
@@ -340,16 +327,11 @@ impl PublisherState {
         self.spawn_input(async move { into_input(writer.write(kind, job).await) });
     }
 
-    /// Arms the timer, unless it will already fire earlier. After an early tick the state machine requests another.
     fn wake_at(&mut self, at: Millis, now: Millis) {
-        if self.timer.as_ref().is_some_and(|(armed, _)| *armed <= at && *armed > now) {
-            return;
+        // If the system clock has jumped ahead, a timer that seems due may be far from firing.
+        if self.timer.is_due(now) {
+            self.timer.cancel();
         }
-        if let Some((_, timer)) = self.timer.take() {
-            timer.abort();
-        }
-        let wait = Duration::from_millis((at - now).max(1).unsigned_abs());
-        let timer = self.myself.send_after(wait, || PublisherMsg::Input(PublisherInput::Tick));
-        self.timer = Some((at, timer.abort_handle()));
+        self.timer.wake_at(at, now);
     }
 }

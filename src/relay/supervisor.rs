@@ -14,7 +14,7 @@ use ractor::{Actor, ActorRef, RpcReplyPort, SupervisionEvent};
 use tokio::sync::watch;
 
 use crate::database::writer::JobKind;
-use crate::database::{ActorResult, DatabaseContext, LeaderStatus};
+use crate::database::{ActorResult, DatabaseContext, LeaderStatus, actor_tasks};
 use crate::limits;
 use crate::ports::{Broker, RandomFn, WebhookEndpoints};
 use crate::relay::publisher::{LastAck, Publisher, PublisherArgs, PublisherMsg};
@@ -365,11 +365,7 @@ impl SupervisorState {
         }
     }
 
-    /// Runs `work` in a task and sends its output to this actor.
     fn spawn_input(&self, work: impl Future<Output = LeaderInput> + Send + 'static) {
-        let myself = self.myself.clone();
-        tokio::spawn(async move {
-            let _ = myself.cast(RelayMsg::Input(work.await));
-        });
+        actor_tasks::spawn_input(&self.myself, work, RelayMsg::Input);
     }
 }

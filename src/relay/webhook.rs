@@ -3,16 +3,15 @@
 //! [`WebhookStateMachine`] makes all decisions. This actor feeds it inputs and the current time, and performs its
 //! effects. Reads, writes and requests run in their own tasks and send their results back as messages.
 
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use ractor::{Actor, ActorRef, RpcReplyPort};
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::task::AbortHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::database::actor_tasks::{Timer, input_task};
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
 use crate::ports::{Broker, ConnectionState, WebhookEndpoint};
@@ -86,8 +85,8 @@ struct WebhookState {
     waiting: Option<(CancellationToken, DropGuard)>,
     /// Empty between messages, and kept to reuse its allocation.
     effects: Vec<WebhookEffect>,
-    /// The time of the next [`WebhookInput::Tick`] and the task that sends it.
-    timer: Option<(Millis, AbortHandle)>,
+    /// Sends the next [`WebhookInput::Tick`]. Its times are monotonic.
+    timer: Timer<WebhookMsg>,
     /// The callers that wait for the drain to finish.
     drain_replies: Vec<RpcReplyPort<()>>,
 }
@@ -109,13 +108,13 @@ impl Actor for Webhook {
             builder: request_builder(args.machine.settings(), &args.shared),
             barrier: args.shared.settings.barrier,
             is_first_read: true,
+            timer: Timer::new(myself.clone(), || WebhookMsg::Input(WebhookInput::Tick)),
             args,
             myself,
             started_at,
             waiting: None,
             turn: None,
             effects: Vec::new(),
-            timer: None,
             drain_replies: Vec::new(),
         })
     }
@@ -139,9 +138,7 @@ impl Actor for Webhook {
         // The state itself lives on until the supervisor has handled the exit.
         state.turn = None;
         state.waiting = None;
-        if let Some((_, timer)) = state.timer.take() {
-            timer.abort();
-        }
+        state.timer.cancel();
         Ok(())
     }
 }
@@ -157,7 +154,7 @@ impl WebhookState {
             WebhookInput::Withdrawn(seq) if !self.args.machine.is_retry(*seq) => {
                 self.args.shared.context.shared_status.record_progress();
             }
-            WebhookInput::Tick => self.timer = None,
+            WebhookInput::Tick => self.timer.on_tick(),
             WebhookInput::Reconfigure(settings) | WebhookInput::Reassign(Assignment { settings, .. }) => {
                 self.builder = request_builder(settings, &self.args.shared);
             }
@@ -196,7 +193,7 @@ impl WebhookState {
                 });
             }
             WebhookEffect::Post(seq, request) => self.post(seq, request, env.now),
-            WebhookEffect::WakeAt(at) => self.wake_at(at, env.monotonic),
+            WebhookEffect::WakeAt(at) => self.timer.wake_at(at, env.monotonic),
             WebhookEffect::Report(report) => reporter::report(context, name, report, env.now),
             WebhookEffect::Drained => {
                 if let Some(share) = self.args.endpoint().as_ref().and_then(|endpoint| endpoint.share())
@@ -248,30 +245,11 @@ impl WebhookState {
         });
     }
 
-    /// Runs `work` in a task and sends its output to this actor. If the task panics, the actor crashes, because it would
-    /// otherwise wait for the output forever.
+    /// Runs `work` in a task that holds the [turn](Self::turn), and sends its output to this actor.
     fn spawn_input(&self, work: impl Future<Output = WebhookInput> + Send + 'static) {
-        let actor = self.myself.clone();
         let turn = self.turn.clone();
-        tokio::spawn(async move {
-            match AssertUnwindSafe(work).catch_unwind().await {
-                Ok(input) => drop(actor.cast(WebhookMsg::Input(input))),
-                Err(_) => actor.stop(Some("a task panicked".into())),
-            }
-            drop(turn);
-        });
-    }
-
-    /// Arms the timer, unless it will already fire earlier.
-    fn wake_at(&mut self, at: Millis, now: Millis) {
-        if self.timer.as_ref().is_some_and(|(armed, _)| *armed <= at) {
-            return;
-        }
-        let wait = Duration::from_millis((at - now).max(1).unsigned_abs());
-        let timer = self.myself.send_after(wait, || WebhookMsg::Input(WebhookInput::Tick));
-        if let Some((_, later)) = self.timer.replace((at, timer.abort_handle())) {
-            later.abort();
-        }
+        let task = input_task(self.myself.clone(), work, WebhookMsg::Input);
+        tokio::spawn(task.map(move |()| drop(turn)));
     }
 }
 

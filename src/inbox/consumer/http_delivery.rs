@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::{ConsumerMsg, ConsumerState};
+use crate::database::actor_tasks::{input_task, spawn_input};
 use crate::database::pool::Store;
 use crate::inbox::delivery_client::DeliveryClient;
 use outboxd_event::inbound::identity::identify;
@@ -143,12 +144,8 @@ impl ConsumerState {
         self.http.has_more = false;
         let store = self.args.context.store.clone();
         let inbox = Arc::clone(&self.args.inbox);
-        let myself = self.myself.clone();
-        tokio::spawn(async move {
-            let result = store.read(move |conn| retries::awaiting_delivery(conn, &inbox)).await;
-            // The consumer may have stopped.
-            let _ = myself.cast(ConsumerMsg::Prefetched(result));
-        });
+        let read = async move { store.read(move |conn| retries::awaiting_delivery(conn, &inbox)).await };
+        spawn_input(&self.myself, read, ConsumerMsg::Prefetched);
     }
 
     pub(super) fn on_prefetched(&mut self, result: Result<Vec<i64>>) {
@@ -172,11 +169,9 @@ impl ConsumerState {
         let client = self.http.client.clone();
         let inbox = Arc::clone(&self.args.inbox);
         let now = self.args.context.clock.now();
-        let myself = self.myself.clone();
-        self.http.tasks.spawn(async move {
-            let attempt = deliver(&store, &inbox, &client, id, now).await;
-            let _ = myself.cast(ConsumerMsg::DeliveryFinished(id, attempt));
-        });
+        let delivery = async move { deliver(&store, &inbox, &client, id, now).await };
+        let to_message = move |attempt| ConsumerMsg::DeliveryFinished(id, attempt);
+        self.http.tasks.spawn(input_task(self.myself.clone(), delivery, to_message));
     }
 
     /// Handles the outcome of a delivery.

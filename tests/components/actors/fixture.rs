@@ -1,7 +1,7 @@
 //! A fixture that runs the real actors on a real SQLite database, and the scriptable fake broker that they publish to.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -46,6 +46,8 @@ pub(crate) struct FakeServer {
     pub(crate) looked_up: AtomicUsize,
     /// The number of lookups, each of any number of messages.
     pub(crate) lookups: AtomicUsize,
+    /// Whether the next lookup panics in the task that awaits it.
+    pub(crate) next_lookup_panics: AtomicBool,
     /// The number of messages sent so far, whether or not they were stored.
     pub(crate) sent: AtomicUsize,
 }
@@ -59,6 +61,7 @@ impl FakeServer {
             connection: watch::channel(connection).0,
             looked_up: AtomicUsize::new(0),
             lookups: AtomicUsize::new(0),
+            next_lookup_panics: AtomicBool::new(false),
             sent: AtomicUsize::new(0),
         })
     }
@@ -153,6 +156,9 @@ impl Broker for FakeBroker {
     fn look_up(&self, requests: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>> {
         self.0.lookups.fetch_add(1, Ordering::Relaxed);
         self.0.looked_up.fetch_add(requests.len(), Ordering::Relaxed);
+        if self.0.next_lookup_panics.swap(false, Ordering::Relaxed) {
+            return Box::pin(async { panic!("injected panic") });
+        }
         let stream = self.0.stored();
         let find = |s: &LookupRequest| match stream.iter().position(|id| *id == s.msg_id) {
             Some(index) if index as u64 >= s.lower_bound => LookupResult::Stored { stream_seq: index as u64 + 1 },

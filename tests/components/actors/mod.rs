@@ -9,8 +9,8 @@ mod stuck_rows;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fixture::{FakeServer, Fixture, Options, by_aggregate, down, up};
-use outboxd::telemetry::shared_status::RelayRole;
+use fixture::{FakeServer, Fixture, Options, by_aggregate, down, up, up_with_window};
+use outboxd::telemetry::shared_status::{RelayRole, SharedStatus};
 use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_relay::leader::election::LeaderInput;
 
@@ -228,6 +228,20 @@ async fn crashed_publisher_is_restarted_and_its_leases_are_recovered() {
     await_published(&fixture, 24).await;
     assert_in_order(&fixture, 4, 6);
     assert!(fixture.server.looked_up.load(Ordering::Relaxed) > 0, "leased events are looked up before they are resent");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn panic_in_a_task_crashes_its_publisher() {
+    // No ack arrives and the duplicate window ends, so only a lookup can find the event.
+    let server = FakeServer::new(up_with_window(1, Duration::from_millis(600)));
+    let handle = server.clone();
+    server.intercept(move |message| handle.store_without_ack(message));
+    server.next_lookup_panics.store(true, Ordering::Relaxed);
+    let fixture = Fixture::start(server, Options { publishers: 1, ..Options::default() }).await;
+    insert_many(&fixture, 1, 1);
+    await_published(&fixture, 1).await;
+    let metrics = fixture.metrics.render(&SharedStatus::default(), None, 0);
+    assert!(metrics.contains("outboxd_actor_restarts_total{actor=\"publisher\"} 1\n"), "{metrics}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
