@@ -216,29 +216,34 @@ fn options(capture: &CaptureInfo) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::cli::report::text_of;
 
+    fn result(table: &str, aggregate_type: &str, state: CaptureState) -> CaptureResult {
+        let mut result = CaptureResult::skipped(table, String::new());
+        result.aggregate_type = aggregate_type.into();
+        result.state = state;
+        result
+    }
+
     #[test]
     fn result_is_one_line_and_dry_run_is_a_script() {
-        let text = |result, dry_run| {
-            text_of(&CaptureReport { tables: serde_json::from_value(result).unwrap(), dry_run, ..Default::default() })
-        };
-        let done = json!([{"table": "orders", "type": "order", "state": "captured", "detail": ""}]);
-        assert_eq!(text(done, false), "orders: captured as order\n");
-        let dry = json!([{"table": "o", "type": "o", "state": "captured", "detail": "why", "sql": ["A", "B"]}]);
-        assert_eq!(text(dry, true), "-- o: would be captured; why\nA;\n\nB;\n");
-        assert_eq!(text(json!([]), false), "no tables are captured\n");
+        let text = |tables, dry_run| text_of(&CaptureReport { tables, dry_run, ..Default::default() });
+        let done = result("orders", "order", CaptureState::Captured);
+        assert_eq!(text(vec![done], false), "orders: captured as order\n");
+        let mut dry = result("o", "o", CaptureState::Captured);
+        dry.detail = "why".into();
+        dry.sql = vec!["A".into(), "B".into()];
+        assert_eq!(text(vec![dry], true), "-- o: would be captured; why\nA;\n\nB;\n");
+        assert_eq!(text(vec![], false), "no tables are captured\n");
     }
 
     #[test]
     fn many_unchanged_tables_are_counted() {
-        let table = |name: String, state| json!({"table": name, "type": name, "state": state, "detail": ""});
-        let mut tables = Vec::from_iter((0..40).map(|n| table(format!("t{n}"), "unchanged")));
-        tables.push(table("orders".into(), "refreshed"));
-        let report = CaptureReport { tables: serde_json::from_value(tables.into()).unwrap(), ..Default::default() };
+        let unchanged = |name: String| result(&name, &name, CaptureState::Unchanged);
+        let mut tables = Vec::from_iter((0..40).map(|n| unchanged(format!("t{n}"))));
+        tables.push(result("orders", "orders", CaptureState::Refreshed));
+        let report = CaptureReport { tables, ..Default::default() };
         assert_eq!(text_of(&report), "orders: refreshed\n40 tables unchanged\n");
     }
 }
