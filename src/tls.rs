@@ -1,11 +1,39 @@
-//! What the TLS clients of NATS and of HTTP endpoints share: the system's root certificates, and the explanation of a
-//! failed handshake in terms of configuration keys.
+//! What the TLS clients of NATS and of HTTP endpoints share: PEM files, the system's root certificates, and the
+//! explanation of a failed handshake in terms of configuration keys.
 
 use std::error::Error;
 use std::io;
 
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{AlertDescription as Alert, CertificateError, RootCertStore};
+
+/// Why a PEM file is unusable. The parser's own errors are dropped, because they may quote a key.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(crate) enum PemError {
+    #[error(
+        "contains no certificate in PEM format (-----BEGIN CERTIFICATE-----); convert a DER file with `openssl x509 \
+         -inform der`"
+    )]
+    NoCertificate,
+    #[error("a PEM section is incomplete or damaged; copy the file again")]
+    Damaged,
+    #[error(
+        "contains no complete, unencrypted private key in PEM format (-----BEGIN PRIVATE KEY-----); convert or \
+         decrypt it with `openssl pkey`"
+    )]
+    NoPrivateKey,
+}
+
+pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+    let found = found.map_err(|_| PemError::Damaged)?;
+    if found.is_empty() { Err(PemError::NoCertificate) } else { Ok(found) }
+}
+
+pub(crate) fn private_key(pem: &str) -> Result<PrivateKeyDer<'static>, PemError> {
+    PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| PemError::NoPrivateKey)
+}
 
 /// The system's root certificates, or those that `SSL_CERT_FILE` and `SSL_CERT_DIR` name.
 pub(crate) struct SystemRoots {

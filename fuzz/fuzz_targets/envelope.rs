@@ -8,7 +8,6 @@ use outboxd_event::envelope::cloudevent::CloudEvent;
 use outboxd_event::envelope::{self, AcceptedFormats, EnvelopeError, EventDocument, NewEvent, SubmittedEvent};
 use outboxd_event::inbound::identity::identify;
 use outboxd_event::jetstream::inbound::InboundMessage;
-use outboxd_event::text::strip_bom;
 use outboxd_event::time;
 use rusqlite::Connection;
 use serde_json::Value;
@@ -21,7 +20,7 @@ thread_local! {
 
 fuzz_target!(|input: &[u8]| {
     let bytes = Bytes::copy_from_slice(input);
-    let json = serde_json::from_slice::<Value>(strip_bom(input));
+    let json = serde_json::from_slice::<Value>(input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(input));
     let events = match envelope::parse_document(&bytes, AcceptedFormats::Any, SOURCE) {
         Ok(EventDocument::One(event)) => {
             assert_eq!(envelope::parse_line(&bytes, SOURCE).as_ref(), Ok(&event));

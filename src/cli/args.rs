@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Subcommand, ValueEnum, ValueHint};
+use strum::VariantNames;
 
 use crate::cli::capture::CaptureCommand;
 use crate::cli::db::DbCommand;
@@ -94,7 +95,7 @@ pub(super) enum Command {
         /// Name of the client, recorded in the audit log
         name: String,
         /// What the token allows
-        #[arg(value_parser = PossibleValuesParser::new(Role::NAMES).try_map(|n| Role::from_name(&n).ok_or("unknown role")))]
+        #[arg(value_parser = PossibleValuesParser::new(Role::VARIANTS).try_map(|name| name.parse::<Role>()))]
         role: Role,
         #[command(flatten)]
         json: JsonFlag,

@@ -111,7 +111,7 @@ impl Report for ReloadResult {
         }];
         lines.extend(message.lines().map(|line| format!("  {line}")));
         let outcome = if *result == ReloadOutcome::Rejected { "not applied: " } else { "" };
-        lines.extend(changed.iter().map(|change| format!("  {outcome}{change} ({})", change.class.as_str())));
+        lines.extend(changed.iter().map(|change| format!("  {outcome}{change} ({})", change.class)));
         if self.exit() == Exit::Ok {
             out.lines(lines)
         } else {

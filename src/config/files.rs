@@ -6,13 +6,10 @@ use std::path::{Path, PathBuf};
 use crate::config::Apply;
 use crate::config::inherited::{Inherited, LocatedFile};
 use crate::config::keys::{Config, HANDLER_KEYS, Handler, Key, ReloadClass, ValueKind, Webhook};
-use crate::config::load::read_prefix;
 use crate::config::tables::entries;
+use crate::config::text_file::TextFile;
 use crate::config::value::Value;
 use outboxd_event::fnv1a;
-
-/// How much of a file is fingerprinted.
-const MAX_FINGERPRINT_BYTES: usize = 4 << 20;
 
 /// Returns the path in the value of a key that names a file other than a database.
 fn named_file<'a, T>(key: &Key<T>, value: &'a Value) -> Option<&'a Path> {
@@ -109,7 +106,7 @@ pub(super) struct FileFingerprint {
     pub(super) key: String,
     pub(super) class: ReloadClass,
     pub(super) path: PathBuf,
-    /// The hash of its bytes, or why it could not be read.
+    /// The hash of its text, or why it could not be read.
     pub(super) hash: Result<u64, String>,
 }
 
@@ -128,7 +125,8 @@ pub(super) fn fingerprints(config: &Config, inherited: Option<&Inherited>) -> Ve
     let used = entries(config).into_iter().filter(|entry| is_used(entry.key));
     used.filter_map(|entry| {
         let path = named_file(entry.key, &entry.value)?.to_owned();
-        Some(FileFingerprint { key: entry.name, class: entry.key.class, hash: hash(&path, inherited), path })
+        let hash = read(&path, inherited).map(|file| fnv1a(file.lossy_text().bytes()));
+        Some(FileFingerprint { key: entry.name, class: entry.key.class, hash, path })
     })
     .collect()
 }
@@ -147,7 +145,7 @@ pub(super) fn unreadable_handler_files(config: &Config, inherited: Option<&Inher
             ("cert_file", cert),
         ];
         for (name, path) in files.into_iter().filter_map(|(name, path)| Some((name, path?))) {
-            if let Err(reason) = hash(path, inherited) {
+            if let Err(reason) = read(path, inherited) {
                 messages.push(format!(
                     "inbox.handler {:?}: {name}: cannot read {}: {reason}; its events wait until the daemon can read the \
                      file",
@@ -160,20 +158,49 @@ pub(super) fn unreadable_handler_files(config: &Config, inherited: Option<&Inher
     messages
 }
 
-/// Only a daemon compares hashes, and it inherits nothing. For a command, the result says whether the service has the file.
-fn hash(path: &Path, inherited: Option<&Inherited>) -> Result<u64, String> {
+/// Returns the key and a warning for each password or token that is not text, or that may not be read as intended.
+pub(super) fn secret_warnings<'a>(config: &Config, inherited: Option<&Inherited>) -> Vec<(&'a str, String)> {
+    let secrets = [
+        ("nats.password_file", &config.nats.password_file, config.nats.enabled),
+        ("nats.token_file", &config.nats.token_file, config.nats.enabled),
+        ("http.token_file", &config.http.token_file, true),
+    ];
+    let mut warnings = Vec::new();
+    for (key, path, is_used) in secrets {
+        let Some(path) = path.as_deref().filter(|_| is_used) else { continue };
+        let Ok(file) = read(path, inherited) else { continue };
+        let reason = match file.text() {
+            Err(error) => error.to_string(),
+            // HTTP cannot carry such white space, but a NATS server can require it.
+            Ok(text) if key.starts_with("nats.") && text.trim() != text.trim_end_matches(['\r', '\n']) => {
+                "the white space around the value is ignored; remove it from the file, and from the server's \
+                 configuration if it is there too"
+                    .to_owned()
+            }
+            Ok(_) => continue,
+        };
+        warnings.push((key, format!("{key}: {}: {reason}", path.display())));
+    }
+    warnings
+}
+
+/// Only a daemon compares contents, and it inherits nothing. For a command, the result says whether the service has the
+/// file.
+fn read(path: &Path, inherited: Option<&Inherited>) -> Result<TextFile, String> {
     match inherited.and_then(|inherited| inherited.files.locate(path)) {
-        None => hash_file(path),
-        Some(LocatedFile::At(other)) => hash_file(&other).map_err(|reason| format!("{}: {reason}", other.display())),
-        Some(LocatedFile::InsideService) => Ok(0),
+        None => read_unless_pipe(path),
+        Some(LocatedFile::At(other)) => {
+            read_unless_pipe(&other).map_err(|reason| format!("{}: {reason}", other.display()))
+        }
+        Some(LocatedFile::InsideService) => Ok(TextFile::default()),
         Some(LocatedFile::Unreadable(reason)) => Err(reason),
     }
 }
 
-fn hash_file(path: &Path) -> Result<u64, String> {
+fn read_unless_pipe(path: &Path) -> Result<TextFile, String> {
     // Opening a pipe can block, and reading it would leave nothing for the client.
     if std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_fifo()) {
         return Err("it is a pipe, which can be read only once; use a regular file".into());
     }
-    read_prefix(path, MAX_FINGERPRINT_BYTES).map(fnv1a).map_err(|error| error.to_string())
+    TextFile::read(path).map_err(|error| error.to_string())
 }

@@ -1,6 +1,7 @@
 //! Generates the default `config.toml` and the JSON Schema from the table of keys.
 
 use serde_json::{Value as Json, json};
+use textwrap::{Options, WordSplitter};
 
 use crate::config::keys::{Attribute, HANDLER_KEYS, KEYS, Key, ReloadClass, ValueKind, tables};
 use crate::config::rate;
@@ -33,7 +34,7 @@ pub fn default_file() -> String {
             _ if table.is_empty() => "\n".to_owned(),
             _ => format!("\n{prefix}[{table}]\n"),
         });
-        for key in KEYS.iter().filter(|key| key.split().0 == table && key.attribute != Attribute::Obsolete) {
+        for key in KEYS.iter().filter(|key| key.split().0 == table) {
             push_key(&mut text, key, prefix);
         }
     }
@@ -45,9 +46,10 @@ fn push_key<T>(text: &mut String, key: &Key<T>, prefix: &str) {
     let note = match (key.class, key.attribute) {
         (_, Attribute::Required) => " [required]".to_owned(),
         (ReloadClass::Hot, _) => String::new(),
-        (ReloadClass::Reconnect | ReloadClass::Restart, _) => format!(" [{}]", key.class.as_str()),
+        (ReloadClass::Reconnect | ReloadClass::Restart, _) => format!(" [{}]", key.class),
     };
-    for line in wrap(&format!("{}{note}", key.doc), 116) {
+    let layout = Options::new(116).break_words(false).word_splitter(WordSplitter::NoHyphenation);
+    for line in textwrap::wrap(&format!("{}{note}", key.doc), layout) {
         text.push_str(&format!("{prefix}# {line}\n"));
     }
     if matches!(key.kind, ValueKind::Handlers) {
@@ -59,21 +61,6 @@ fn push_key<T>(text: &mut String, key: &Key<T>, prefix: &str) {
         let prefix = if DEPENDENT_DEFAULTS.contains(&key.path) { "# " } else { prefix };
         text.push_str(&format!("{prefix}{} = {}\n", key.split().1, key.default));
     }
-}
-
-/// Wraps text at spaces into lines of at most `width` characters. A longer word gets a line of its own.
-fn wrap(text: &str, width: usize) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    for word in text.split(' ') {
-        match lines.last_mut() {
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= width => {
-                line.push(' ');
-                line.push_str(word);
-            }
-            _ => lines.push(word.to_owned()),
-        }
-    }
-    lines
 }
 
 /// Returns the JSON Schema (draft 2020-12) of the configuration file, for use by editors.
@@ -181,7 +168,7 @@ fn property<T>(key: &Key<T>) -> Json {
         Attribute::Required => property["examples"] = json!([default]),
         _ => property["default"] = default,
     }
-    let description = format!("{}\nMust be {}. On reload: {}.", key.doc, key.kind.describe(), key.class.as_str());
+    let description = format!("{}\nMust be {}. On reload: {}.", key.doc, key.kind.describe(), key.class);
     property["description"] = description.into();
     property
 }

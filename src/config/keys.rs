@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::coerce::default_field;
 use crate::config::rate::{self, Rate};
 use crate::config::value::{
-    Apply, Checkpoint, Deliver, Field, LogFormat, Manage, OnFailed, OnGap, Ordering, Value, Watch, names,
+    Apply, Checkpoint, Deliver, Field, LogFormat, Manage, OnFailed, Ordering, Value, Watch, names,
 };
 use crate::config::{endpoint_url, normalize, tables, validate};
 use crate::limits;
@@ -31,8 +31,9 @@ use outboxd_store::sqlite::connection::Synchronous;
 use outboxd_tenants::types::TenantName;
 
 /// How a reload applies a change to a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum ReloadClass {
     /// Applied in place.
     Hot,
@@ -40,16 +41,6 @@ pub enum ReloadClass {
     Reconnect,
     /// Requires a restart. The reload is rejected with an error that names the key.
     Restart,
-}
-
-impl ReloadClass {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            ReloadClass::Hot => "hot",
-            ReloadClass::Reconnect => "reconnect",
-            ReloadClass::Restart => "restart",
-        }
-    }
 }
 
 /// The values that a key accepts.
@@ -132,6 +123,9 @@ impl ValueKind {
     }
 }
 
+/// Keys that generated files may contain. The parser skips them with a warning.
+pub(super) const IGNORED_KEYS: [&str; 2] = ["inbox.on_gap", "inbox.gap_wait"];
+
 /// What is special about a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attribute {
@@ -144,8 +138,6 @@ pub enum Attribute {
     Url,
     /// The value may embed a token, so `config show` prints it, but a reload does not log it.
     Unlogged,
-    /// The key has no effect. It stays accepted, but the default file leaves it out.
-    Obsolete,
 }
 
 /// The definition of a configuration key, whose value is stored in a `T`.
@@ -695,11 +687,6 @@ keys! {
             "By default, a dead letter holds the later events of its aggregate until it is retried or discarded, unless \
              its event has a \"table\" handler or no handler. With \"hold\", those dead letters hold their aggregates \
              too. \"skip\" always applies the later events, so a retry applies the dead letter out of order.";
-        on_gap(Obsolete): OnGap, Choice(names::<OnGap>), "\"apply\"", Hot,
-            "Has no effect and is accepted for compatibility. Events are applied in stream order, regardless of \
-             their versions.";
-        gap_wait(Obsolete): Duration, POSITIVE_DURATION, "\"1m\"", Hot,
-            "Has no effect and is accepted for compatibility.";
         handler: Vec<Handler>, Handlers, "[]", Hot,
             "Handlers for inbound events. An exact event type takes precedence, then the longest prefix, then \"*\". \
              There are none by default.";

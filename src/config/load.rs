@@ -1,8 +1,7 @@
 //! Finds the configuration file, parses it, applies overrides and validates the result.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,18 +11,15 @@ use crate::config::files::{self, FileFingerprint};
 use crate::config::inherited::Inherited;
 use crate::config::keys::Config;
 use crate::config::outline::{self, Author};
-use crate::config::parser::{ConfigParser, DATABASE_PATH, KeyStates, ValueSource};
+use crate::config::parser::{ConfigParser, DATABASE_PATH, KeyStates};
 use crate::config::paths::{self, PathOrigin, PathResolver};
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem, Problems};
 use crate::config::relations;
 use crate::config::tables::{KeyEntry, RepeatedTable, entries};
+use crate::config::text_file::{ReadError, TextFile};
 use outboxd_event::fnv1a;
-use outboxd_event::text::{self, DecodeError};
 use outboxd_store::suggest;
 use outboxd_store::suggestion::{Target, Tenants};
-
-/// The maximum size of a configuration file.
-pub const MAX_FILE_BYTES: usize = 1 << 20;
 
 /// How to reach the nats-server of `outboxd dev`. The default stands in until the server has started: nothing can
 /// connect to port 0.
@@ -216,7 +212,7 @@ pub fn load(options: &LoadOptions) -> Result<LoadedConfig, Problems> {
         None => match find_file(options)? {
             Some(path) => {
                 let path = std::path::absolute(&path).unwrap_or(path);
-                let text = decode(&path, &read_file(&path)?)?;
+                let text = read_file(&path)?;
                 (path, text)
             }
             None => (std::path::absolute(NO_FILE).unwrap_or_default(), String::new()),
@@ -232,12 +228,11 @@ pub fn load(options: &LoadOptions) -> Result<LoadedConfig, Problems> {
         problems
     })?;
     loaded.fingerprints = files::fingerprints(&loaded.config, options.inherited.as_deref());
-    for stamp in &loaded.fingerprints {
-        if let Some(message) = stamp.error() {
-            let location = loaded.origins.get(&stamp.key).cloned();
-            let location = location.unwrap_or_else(|| Location::WholeFile(loaded.path.clone()));
-            loaded.warnings.push(Problem { location, message });
-        }
+    let unreadable = loaded.fingerprints.iter().filter_map(|stamp| Some((stamp.key.as_str(), stamp.error()?)));
+    for (key, message) in unreadable.chain(files::secret_warnings(&loaded.config, options.inherited.as_deref())) {
+        let location = loaded.origins.get(key).cloned();
+        let location = location.unwrap_or_else(|| Location::WholeFile(loaded.path.clone()));
+        loaded.warnings.push(Problem { location, message });
     }
     for message in files::unreadable_handler_files(&loaded.config, options.inherited.as_deref()) {
         loaded.warnings.push(Problem { location: Location::WholeFile(loaded.path.clone()), message });
@@ -259,41 +254,21 @@ pub(super) fn exists(path: &Path) -> bool {
     std::fs::symlink_metadata(path).is_ok()
 }
 
-/// Reads at most `limit` bytes. The file may be a pipe or a device, whose size is unknown.
-pub(super) fn read_prefix(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    File::open(path)?.take(limit as u64).read_to_end(&mut bytes)?;
-    Ok(bytes)
-}
-
-fn read_file(path: &Path) -> Result<Vec<u8>, Problems> {
-    let message = match read_prefix(path, MAX_FILE_BYTES + 1) {
-        Ok(bytes) if bytes.starts_with(b"SQLite format 3\0") => {
-            "this is a SQLite database, not a configuration file; pass it with --database".to_owned()
-        }
-        Ok(bytes) if bytes.len() > MAX_FILE_BYTES => format!(
-            "larger than {} MiB, the limit for a configuration file; check that this is the right file",
-            MAX_FILE_BYTES >> 20
-        ),
-        Ok(bytes) => return Ok(bytes),
-        Err(error) => {
-            let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
-            let help = if is_denied { "; use sudo, or pass --config /dev/null to ignore the file" } else { "" };
-            format!("cannot read the configuration: {error}{help}")
-        }
-    };
-    Err(Problems::single(Location::WholeFile(path.to_owned()), message))
-}
-
-fn decode(path: &Path, bytes: &[u8]) -> Result<String, Problems> {
-    text::decode(bytes).map(Into::into).map_err(|error| match error {
-        DecodeError::NotUtf8 { .. } => {
-            let valid = text::strip_bom(bytes).utf8_chunks().next().map_or("", |chunk| chunk.valid());
-            let offset = valid.find('\0').unwrap_or(valid.len());
-            let place = ValueSource::File { path, text: valid }.location(offset..offset);
-            Problems::single(place, "not UTF-8 text; save the file as UTF-8")
-        }
-        DecodeError::NotUtf16 => Problems::single(Location::WholeFile(path.to_owned()), error.to_string()),
+fn read_file(path: &Path) -> Result<String, Problems> {
+    let text = TextFile::read(path).and_then(|file| file.text().map(str::to_owned));
+    text.map_err(|error| {
+        let message = match error {
+            ReadError::Database => {
+                "this is a SQLite database, not a configuration file; pass it with --database".to_owned()
+            }
+            ReadError::Io(error) => {
+                let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+                let help = if is_denied { "; use sudo, or pass --config /dev/null to ignore the file" } else { "" };
+                format!("cannot read the configuration: {error}{help}")
+            }
+            ReadError::TooLarge | ReadError::NotText { .. } => error.to_string(),
+        };
+        Problems::single(Location::WholeFile(path.to_owned()), message)
     })
 }
 
@@ -350,8 +325,8 @@ fn parse_and_validate(path: &Path, text: &str, options: &LoadOptions) -> Result<
 /// The result is only for locating a running daemon and its database. Never run the daemon with it.
 pub fn load_lenient(options: &LoadOptions) -> Option<Config> {
     let path = std::path::absolute(find_file(options).ok()?.unwrap_or_default()).ok()?;
-    let bytes = read_file(&path).unwrap_or_default();
-    let reading = read_unchecked(&path, &bytes, options);
+    let file = TextFile::read(&path).unwrap_or_default();
+    let reading = read_unchecked(&path, &file, options);
     let KeyStates { locations, invalid } = reading.keys;
     (locations.contains_key(&(DATABASE_PATH, 0)) && !invalid.contains(&(DATABASE_PATH, 0))).then_some(reading.config)
 }
@@ -360,13 +335,13 @@ pub fn load_lenient(options: &LoadOptions) -> Option<Config> {
 /// if there is no file, or if it cannot be read.
 pub(crate) fn preview(options: &LoadOptions) -> Option<Config> {
     let path = std::path::absolute(options.file()?).ok()?;
-    let bytes = read_file(&path).ok()?;
-    Some(read_unchecked(&path, &bytes, options).config)
+    let file = TextFile::read(&path).ok()?;
+    Some(read_unchecked(&path, &file, options).config)
 }
 
-fn read_unchecked(path: &Path, bytes: &[u8], options: &LoadOptions) -> ConfigParser {
+fn read_unchecked(path: &Path, file: &TextFile, options: &LoadOptions) -> ConfigParser {
     let mut reading = ConfigParser::new(path, options);
-    reading.read_file(&text::decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes)));
+    reading.read_file(file.lossy_text());
     reading.read_overrides(options);
     reading
 }
@@ -377,7 +352,7 @@ pub(super) fn discovered_file(options: &LoadOptions) -> Option<(PathBuf, String)
         return None;
     }
     let path = std::path::absolute(find_file(options).ok()??).ok()?;
-    let text = decode(&path, &read_file(&path).ok()?).ok()?;
+    let text = read_file(&path).ok()?;
     Some((path, text))
 }
 
@@ -420,7 +395,7 @@ fn find_file(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
 
 /// Returns whether a file in the current directory belongs to another program, and the command can do without one.
 fn is_foreign(path: &Path, options: &LoadOptions) -> bool {
-    let author = || Some(outline::author(&decode(path, &read_file(path).ok()?).ok()?));
+    let author = || Some(outline::author(&read_file(path).ok()?));
     options.names_database() && path.is_relative() && path.is_file() && author() == Some(Author::OtherProgram)
 }
 

@@ -25,6 +25,7 @@ mod relations;
 mod reload;
 pub mod tables;
 mod tenants;
+pub(crate) mod text_file;
 mod validate;
 pub mod value;
 
@@ -35,12 +36,13 @@ pub use generate::{default_file, schema};
 pub use inherited::{FileLocator, Inherited, LocatedFile};
 pub use keys::{Config, Handler, Http, Inbox, Nats, Stream, Webhook};
 pub(crate) use load::{EffectiveValue, is_same_file, preview};
-pub use load::{LoadOptions, LoadedConfig, MAX_FILE_BYTES, PrivateBroker, load, load_lenient, parse};
+pub use load::{LoadOptions, LoadedConfig, PrivateBroker, load, load_lenient, parse};
 pub use outboxd_store::sqlite::connection::Synchronous;
 pub(crate) use overrides::{DEFAULT_WEBHOOK, is_known_variable};
 pub use problem::{Location, MAX_PROBLEMS, Problem, Problems};
 pub(crate) use reload::KeyChange;
 pub use reload::{ReloadPlan, diff, plan};
+pub use text_file::MAX_FILE_BYTES;
 pub use value::{Apply, Deliver, Manage, Ordering};
 pub(crate) use value::{Checkpoint, LogFormat, OnFailed, Watch};
 

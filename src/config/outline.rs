@@ -27,7 +27,7 @@ pub(super) fn author(text: &str) -> Author {
             let (known_table, known_name) = known.rsplit_once('.').unwrap_or(("", known));
             nearest(name, [known_name]).is_some() && nearest(table, [known_table]).is_some()
         };
-        KEYS.iter().map(|key| key.path).chain(keys::tables()).any(is_similar)
+        KEYS.iter().map(|key| key.path).chain(keys::IGNORED_KEYS).chain(keys::tables()).any(is_similar)
     };
     let is_distinctive = |path: &str| nearest(path.split('.').next().unwrap_or(path), DISTINCTIVE_TABLES).is_some();
     let foreign = values.iter().filter(|(path, _)| !is_ours(path) && !is_distinctive(path)).count();

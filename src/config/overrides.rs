@@ -200,6 +200,10 @@ impl ConfigParser {
             }
             let of_service = self.service.as_ref().map(|inherited| format!("{name} of {}", inherited.service));
             let source = ValueSource::Variable(of_service.as_deref().unwrap_or(name));
+            if let Some(path) = keys::IGNORED_KEYS.iter().find(|path| keys::env_var(path) == name) {
+                self.warn(&source, 0..0, format!("{path} has no effect; remove the variable"));
+                continue;
+            }
             let Some(key) = key_of_variable(name) else {
                 let known: Vec<String> = KEYS.iter().map(Key::env_var).collect();
                 let hint = did_you_mean(name, known.iter().map(String::as_str).chain(RESERVED_ENV_VARS));

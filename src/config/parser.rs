@@ -137,6 +137,8 @@ impl ConfigParser {
                         self.add_problem(source, value.span(), message);
                     }
                 }
+            } else if keys::IGNORED_KEYS.contains(&path.as_str()) {
+                self.warn(source, name.span(), format!("{path} has no effect; remove it"));
             } else if !self.is_full() {
                 self.add_problem(source, name.span(), unknown_name(prefix, name.get_ref(), value.get_ref()));
             }

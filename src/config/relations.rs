@@ -10,7 +10,7 @@ use crate::config::keys::{Attribute, CaptureTable, Config, Handler, Inbox, KEYS,
 use crate::config::parser::ConfigParser;
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem};
 use crate::config::tables::{REPEATED_TABLES, RepeatedTable};
-use crate::config::value::{Manage, OnGap, format_duration};
+use crate::config::value::{Manage, format_duration};
 use crate::config::{endpoint_url, tenants, validate};
 use outboxd_capture::Image;
 use outboxd_event::jetstream::subject::{SubjectTemplate, overlap};
@@ -419,7 +419,7 @@ fn warnings(config: &Config) -> Vec<Violation> {
     }
     retention_warnings(config, &mut violations);
     http_warnings(config, &mut violations);
-    if config.relay.enabled && !validate::is_uri_reference(&config.source) {
+    if config.relay.enabled && iri_string::types::UriReferenceStr::new(&config.source).is_err() {
         let message = format!(
             "source {:?} is not a URI reference, so strict CloudEvents consumers may reject its events; use letters, \
              digits and - . _ ~ /. Consumers deduplicate by source, so change it only when no event is pending",
@@ -519,10 +519,6 @@ fn inbox_warnings(config: &Config, inbox: &Inbox) -> Vec<Violation> {
             let message = format!("nothing in stream.subjects can match inbox.filter_subjects {filter}");
             violations.push((&["inbox.filter_subjects", "stream.subjects"], message));
         }
-    }
-    if inbox.on_gap == OnGap::Wait {
-        let message = "inbox.on_gap has no effect; events are applied in stream order, regardless of their versions";
-        violations.push((&["inbox.on_gap"], message.into()));
     }
     for handler in &inbox.handler {
         if let Some(warning) =

@@ -21,31 +21,6 @@ pub(super) fn source(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns whether `text` is a URI reference (RFC 3986, section 4.1), which CloudEvents requires of a source.
-pub(super) fn is_uri_reference(text: &str) -> bool {
-    let consists_of = |part: &str, delimiters: &str| {
-        let is_escape = |rest: &str| rest.get(..2).is_some_and(|hex| hex.bytes().all(|b| b.is_ascii_hexdigit()));
-        part.chars().all(|c| c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=%".contains(c) || delimiters.contains(c))
-            && part.split('%').skip(1).all(is_escape)
-    };
-    let (text, fragment) = text.split_once('#').unwrap_or((text, ""));
-    // A colon in the first segment ends a scheme.
-    let (scheme, rest) = text.split_once(':').filter(|(head, _)| !head.contains(['/', '?'])).unwrap_or(("none", text));
-    let (authority, path) = match rest.strip_prefix("//") {
-        Some(rest) => rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len())),
-        None => ("", rest),
-    };
-    let (user, server) = authority.split_once('@').unwrap_or(("", authority));
-    let (host, port) = split_host_port(server);
-    scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-        && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
-        && consists_of(user, ":")
-        && if server.starts_with('[') { host.parse::<std::net::Ipv6Addr>().is_ok() } else { consists_of(host, "") }
-        && port.is_none_or(|port| port.bytes().all(|b| b.is_ascii_digit()))
-        && consists_of(path, ":@/?")
-        && consists_of(fragment, ":@/?")
-}
-
 /// Validates a stream or consumer name by the rules of nats-server.
 pub(super) fn name(text: &str) -> Result<(), String> {
     if text.is_empty() {

@@ -311,7 +311,6 @@ own_choices! {
     Ordering { Aggregate = "aggregate", None = "none" }
     OnFailed { Hold = "hold", Skip = "skip" }
     Deliver { All = "all", New = "new" }
-    OnGap { Apply = "apply", Wait = "wait" }
     Apply { Assets = "assets", Store = "store", Sql = "sql", Table = "table", Http = "http" }
     LogFormat { Auto = "auto", Text = "text", Json = "json", Journald = "journald" }
 }

@@ -9,6 +9,7 @@
 use std::io;
 use std::sync::Arc;
 
+use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -61,7 +62,7 @@ pub(crate) fn random_hex() -> io::Result<String> {
     let mut bytes = [0_u8; 32];
     ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut bytes)
         .map_err(|_| io::Error::other("the kernel provides no random bytes"))?;
-    Ok(bytes.map(|byte| format!("{byte:02x}")).concat())
+    Ok(HEXLOWER.encode(&bytes))
 }
 
 #[cfg(test)]

@@ -151,8 +151,7 @@ mod tests {
 
     #[test]
     fn every_reloadable_key_reaches_a_component() {
-        let is_ignored = |key: &Key| ["inbox.on_gap", "inbox.gap_wait"].contains(&key.path);
-        for key in KEYS.iter().filter(|key| key.class != ReloadClass::Restart && !is_ignored(key)) {
+        for key in KEYS.iter().filter(|key| key.class != ReloadClass::Restart) {
             let mut config = Config { webhooks: vec![Webhook::default()], ..Config::default() };
             config.capture.table.push(Default::default());
             config.capture.query.push(Default::default());
@@ -166,7 +165,7 @@ mod tests {
                 before,
                 "{} is {}, but no component receives it",
                 key.path,
-                key.class.as_str()
+                key.class
             );
         }
     }

@@ -117,11 +117,10 @@ fn identify_actor(
     if access.allows(caller, ListenerPolicy { is_local, produce_without_token }) {
         return Ok((caller, AuditActor(format!("{name}, http"))));
     }
-    let role = access.required_role().name();
+    let role = access.required_role();
     if let Caller::Token(other) = caller {
         let detail = format!(
-            "the token {name} has the role `{}`, but this request needs `{role}`; create such a token with `{token}`",
-            other.name(),
+            "the token {name} has the role `{other}`, but this request needs `{role}`; create such a token with `{token}`",
             token = suggest!(Token, "NAME", role)
         );
         return Err(Problem::new(StatusCode::FORBIDDEN, detail));

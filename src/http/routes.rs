@@ -46,7 +46,8 @@ pub(super) enum Access {
 }
 
 /// The role of a named token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum Role {
     Produce,
     Read,
@@ -103,23 +104,6 @@ impl Access {
             Access::Asset | Access::Produce => Role::Produce,
             Access::Operate => Role::Operate,
         }
-    }
-}
-
-impl Role {
-    pub(crate) const NAMES: [&str; 3] = ["produce", "read", "operate"];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Role::Produce => "produce",
-            Role::Read => "read",
-            Role::Operate => "operate",
-        }
-    }
-
-    /// Parses a role name.
-    pub(crate) fn from_name(name: &str) -> Option<Self> {
-        [Role::Produce, Role::Read, Role::Operate].into_iter().find(|role| role.name() == name)
     }
 }
 
@@ -243,6 +227,6 @@ mod tests {
             assert_eq!(allowed(access, true, true), local_without_token, "{access:?}");
             assert_eq!([allowed(access, false, false), allowed(access, false, true)], [remote; 2], "{access:?}");
         }
-        assert_eq!(Role::NAMES.map(|name| Role::from_name(name).unwrap().name()), Role::NAMES);
+        assert_eq!(<Role as strum::VariantNames>::VARIANTS, ["produce", "read", "operate"]);
     }
 }

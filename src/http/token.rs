@@ -19,17 +19,15 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq;
 
+use crate::config::text_file::{self, ReadError, TextFile};
 use crate::control::dashboard_keys;
 use crate::control::socket::OVERFLOW_UID;
 use crate::http::problem::Problem;
 use crate::http::routes::{Caller, Role};
 use crate::limits;
-use outboxd_event::text;
 use outboxd_store::suggest;
-
-/// The maximum size of a token file.
-const MAX_FILE_BYTES: u64 = 64 * 1024;
 
 /// The configured token files and their cached contents. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -75,7 +73,7 @@ impl Tokens {
             };
         };
         if let Some(file) = &self.token_file
-            && constant_time_eq(presented, &file.current()?)
+            && bool::from(presented.ct_eq(&file.current()?))
         {
             return Ok((Caller::Trusted, "token".into()));
         }
@@ -104,32 +102,26 @@ impl Tokens {
     }
 }
 
-/// Returns the bearer token of a request.
+/// Returns the bearer token of a request, which is never empty.
 fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     let (scheme, presented) = headers.get(header::AUTHORIZATION)?.as_bytes().split_at_checked(7)?;
+    let presented = presented.trim_ascii();
     // A client that reads the token file without decoding it sends the byte order mark too.
-    Some(text::strip_bom(presented.trim_ascii()).trim_ascii())
-        .filter(|presented| scheme.eq_ignore_ascii_case(b"bearer ") && !presented.is_empty())
+    let presented = presented.strip_prefix("\u{feff}".as_bytes()).unwrap_or(presented).trim_ascii();
+    Some(presented).filter(|presented| scheme.eq_ignore_ascii_case(b"bearer ") && !presented.is_empty())
 }
 
 /// Returns whether the request's bearer token is `key`. The comparison takes constant time.
 pub(super) fn has_bearer(headers: &HeaderMap, key: &[u8]) -> bool {
-    bearer(headers).is_some_and(|presented| constant_time_eq(presented, key))
+    bearer(headers).is_some_and(|presented| presented.ct_eq(key).into())
 }
 
-fn constant_time_eq(presented: &[u8], token: &[u8]) -> bool {
-    let differing = presented.iter().zip(token.iter().cycle()).fold(0, |all, (a, b)| all | (a ^ b));
-    !token.is_empty() && presented.len() == token.len() && differing == 0
-}
-
-fn parse_token_file(path: &Path, bytes: &[u8]) -> Vec<u8> {
-    // A token that is not UTF-8 is compared as it is.
-    let decoded = text::decode_trimmed(bytes);
-    let token = decoded.as_ref().map_or(bytes.trim_ascii(), String::as_bytes);
+fn parse_token_file(path: &Path, file: &TextFile) -> Result<Vec<u8>, ReadError> {
+    let token = file.text()?.trim().as_bytes();
     if token.iter().any(|byte| byte.is_ascii_control() && *byte != b'\t') {
         tracing::warn!(
             path = %path.display(),
-            "http.token_file has several lines or is not UTF-8, so no request can match it; save only the token, as UTF-8"
+            "http.token_file has several lines, so no request can match it; save only the token"
         );
     }
     if token.len() < limits::MIN_TOKEN_BYTES {
@@ -140,14 +132,12 @@ fn parse_token_file(path: &Path, bytes: &[u8]) -> Vec<u8> {
             limits::MIN_TOKEN_BYTES
         );
     }
-    token.to_vec()
+    Ok(token.to_vec())
 }
 
-fn parse_named_tokens(path: &Path, bytes: &[u8]) -> Vec<NamedToken> {
+fn parse_named_tokens(path: &Path, file: &TextFile) -> Result<Vec<NamedToken>, ReadError> {
     // A comment in another encoding must not invalidate the tokens.
-    let text = text::decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes));
-    let lines = text.lines().flat_map(|line| line.split('\r')).map(|line| line.trim_start_matches('\u{feff}').trim());
-    let lines = (1..).zip(lines).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+    let lines = text_file::trimmed_lines(file.lossy_text()).filter(|(_, line)| !line.starts_with('#'));
     let parsed = lines.filter_map(|(number, line)| {
         let named = parse_line(line);
         if named.is_none() {
@@ -160,13 +150,13 @@ fn parse_named_tokens(path: &Path, bytes: &[u8]) -> Vec<NamedToken> {
         }
         named
     });
-    parsed.collect()
+    Ok(parsed.collect())
 }
 
 fn parse_line(line: &str) -> Option<NamedToken> {
     let mut words = line.split_whitespace();
     let name = words.next()?;
-    let role = Role::from_name(words.next()?)?;
+    let role = words.next()?.parse().ok()?;
     let credential = words.next()?;
     let credential = match credential.strip_prefix("uid:") {
         // The kernel reports this ID for every user that is not mapped into our user namespace.
@@ -198,7 +188,7 @@ pub(crate) fn issue(path: &Path, name: &str, role: Role) -> io::Result<String> {
         .mode(0o644)
         .custom_flags(OFlags::NOFOLLOW.bits().cast_signed())
         .open(path)?;
-    file.write_all(format!("{separator}{name} {} {hash:x}\n", role.name()).as_bytes())?;
+    file.write_all(format!("{separator}{name} {role} {hash:x}\n").as_bytes())?;
     Ok(token)
 }
 
@@ -206,7 +196,7 @@ pub(crate) fn issue(path: &Path, name: &str, role: Role) -> io::Result<String> {
 #[derive(Debug)]
 struct WatchedFile<T> {
     path: PathBuf,
-    parse: fn(&Path, &[u8]) -> T,
+    parse: fn(&Path, &TextFile) -> Result<T, ReadError>,
     cached: Mutex<Option<(FileStamp, Arc<T>)>>,
 }
 
@@ -214,7 +204,7 @@ struct WatchedFile<T> {
 type FileStamp = (u64, u64, i64, i64, u64);
 
 impl<T> WatchedFile<T> {
-    fn new(path: PathBuf, parse: fn(&Path, &[u8]) -> T) -> Arc<Self> {
+    fn new(path: PathBuf, parse: fn(&Path, &TextFile) -> Result<T, ReadError>) -> Arc<Self> {
         Arc::new(Self { path, parse, cached: Mutex::default() })
     }
 
@@ -226,7 +216,7 @@ impl<T> WatchedFile<T> {
         })
     }
 
-    fn reload_if_changed(&self) -> io::Result<Arc<T>> {
+    fn reload_if_changed(&self) -> Result<Arc<T>, ReadError> {
         let meta = std::fs::metadata(&self.path)?;
         let stamp = (meta.dev(), meta.ino(), meta.mtime(), meta.mtime_nsec(), meta.len());
         let mut cached = self.cached.lock();
@@ -235,10 +225,8 @@ impl<T> WatchedFile<T> {
         {
             return Ok(parsed.clone());
         }
-        if meta.len() > MAX_FILE_BYTES {
-            return Err(io::Error::other(format!("the token file is too large ({} bytes)", meta.len())));
-        }
-        let parsed = Arc::new((self.parse)(&self.path, &std::fs::read(&self.path)?));
+        let file = TextFile::read(&self.path)?;
+        let parsed = Arc::new((self.parse)(&self.path, &file)?);
         *cached = Some((stamp, parsed.clone()));
         Ok(parsed)
     }
@@ -288,6 +276,8 @@ mod tests {
         assert_eq!((caller("Bearer one"), caller("Bearer two")), (no, yes));
         std::fs::write(&path, "").unwrap();
         assert_eq!((caller("Bearer two"), caller("Bearer ")), (no, no));
+        std::fs::write(&path, b"tw\xF6").unwrap();
+        assert_eq!(caller("Bearer tw\u{fffd}"), Err(503), "a token in Latin-1 is not read as another one");
     }
 
     /// The ways in which editors and shells save a line.

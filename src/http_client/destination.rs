@@ -25,8 +25,9 @@ use super::response::{Response, ResponseReader};
 use super::signature::Signer;
 use super::{ClientError, ClientOptions, UrlSource, headers_file, tls};
 use crate::config::endpoint_url::{self, PROXY_FROM_ENVIRONMENT};
+use crate::config::text_file;
 use crate::ports::EndpointOutline;
-use outboxd_event::{Millis, text};
+use outboxd_event::Millis;
 use outboxd_relay::webhook::route::{self, PathSuffix};
 
 /// The longest wait for a connection, including DNS and TLS.
@@ -187,7 +188,7 @@ fn to_uri(url: &Url) -> Result<Uri, String> {
 }
 
 fn parse_url_file(text: &str) -> Result<Url, String> {
-    let mut lines = text::trimmed_lines(text).filter(|(_, line)| !line.starts_with('#'));
+    let mut lines = text_file::trimmed_lines(text).filter(|(_, line)| !line.starts_with('#'));
     match (lines.next(), lines.next()) {
         (Some((_, url)), None) => endpoint_url::parse(url),
         (None, _) => Err("the file is empty; write the URL into it".into()),

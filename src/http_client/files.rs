@@ -1,16 +1,12 @@
 //! Reads the files that an endpoint's settings name. Errors name the key and the file, and never quote the contents.
 
-use std::borrow::Cow;
 use std::fmt::Display;
-use std::fs::File;
-use std::io::{self, ErrorKind, Read};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::{ClientError, ClientOptions, UrlSource};
-use outboxd_event::text;
-
-/// The maximum size of a file. A bundle of all public root certificates has a quarter of this.
-const MAX_BYTES: u64 = 1_024 * 1_024;
+use crate::config::text_file::{self, ReadError, TextFile};
+use crate::tls::PemError;
 
 /// The contents of the files. Deliberately not `Debug`, so that they cannot be logged.
 #[derive(Default, PartialEq, Eq)]
@@ -49,43 +45,40 @@ impl Files {
 pub(super) struct SettingFile {
     key: &'static str,
     path: PathBuf,
-    pub(super) bytes: Vec<u8>,
+    contents: TextFile,
 }
 
 impl SettingFile {
     fn read(key: &'static str, path: &Path) -> Result<Self, ClientError> {
-        let file = Self { key, path: path.to_owned(), bytes: Vec::new() };
-        let bytes = read_bounded(path).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => file.error(format!("{error}; create the file or correct {key}")),
-            ErrorKind::PermissionDenied => {
+        let file = Self { key, path: path.to_owned(), contents: TextFile::default() };
+        // Opening a pipe would block, and it could not be read a second time.
+        if std::fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
+            return Err(file.error("this is not a regular file; save the value in a regular file"));
+        }
+        let contents = TextFile::read(path).map_err(|error| match &error {
+            ReadError::Io(cause) if cause.kind() == ErrorKind::NotFound => {
+                file.error(format!("{error}; create the file or correct {key}"))
+            }
+            ReadError::Io(cause) if cause.kind() == ErrorKind::PermissionDenied => {
                 let uid = rustix::process::geteuid().as_raw();
                 file.error(format!("{error}; make the file readable for uid {uid}"))
             }
             _ => file.error(error),
         })?;
-        Ok(Self { bytes, ..file })
+        Ok(Self { contents, ..file })
     }
 
-    /// Decodes the file and passes it to `parse`.
     pub(super) fn parse<T>(&self, parse: impl FnOnce(&str) -> Result<T, String>) -> Result<T, ClientError> {
-        let text: Cow<'_, str> = text::decode(&self.bytes).map_err(|error| self.error(error))?;
-        parse(&text).map_err(|reason| self.error(reason))
+        let text = self.contents.text().map_err(|error| self.error(error))?;
+        parse(text).map_err(|reason| self.error(reason))
+    }
+
+    pub(super) fn parse_pem<T>(&self, parse: fn(&str) -> Result<T, PemError>) -> Result<T, ClientError> {
+        let pem = text_file::normalize_lines(self.contents.lossy_text());
+        parse(&pem).map_err(|error| self.error(error))
     }
 
     pub(super) fn error(&self, reason: impl Display) -> ClientError {
         ClientError(format!("{} {}: {reason}", self.key, self.path.display()))
     }
-}
-
-fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
-    // Opening a pipe would block, and it could not be read a second time.
-    let metadata = std::fs::metadata(path)?;
-    if !metadata.is_file() {
-        return Err(io::Error::other("this is not a regular file; save the value in a regular file"));
-    }
-    let mut bytes = Vec::with_capacity(metadata.len().min(MAX_BYTES) as usize + 1);
-    if File::open(path)?.take(MAX_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_BYTES {
-        return Err(io::Error::other("the file is larger than 1 MiB; check that it is the right one"));
-    }
-    Ok(bytes)
 }

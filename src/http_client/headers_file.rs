@@ -3,7 +3,7 @@
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 
 use super::redact::Redactor;
-use outboxd_event::text;
+use crate::config::text_file;
 
 /// The maximum number of headers. Many servers reject a request that has more than 100 in all.
 const MAX_HEADERS: usize = 64;
@@ -36,7 +36,7 @@ pub(super) fn parse(text: &str, redactor: &mut Redactor) -> Result<HeaderMap, St
         return Err("the file is empty; add a line like `Authorization: Bearer TOKEN`, or remove headers_file".into());
     }
     let mut headers = HeaderMap::new();
-    for (number, line) in text::trimmed_lines(text).filter(|(_, line)| !line.starts_with('#')) {
+    for (number, line) in text_file::trimmed_lines(text).filter(|(_, line)| !line.starts_with('#')) {
         let (name, value) = parse_line(line).map_err(|reason| format!("line {number} {reason}"))?;
         if name != "content-type" {
             redactor.add_header_value(value.to_str().unwrap_or_default());

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::hmac;
 
 use super::redact::Redactor;
-use outboxd_event::text;
+use crate::config::text_file;
 
 const FORM: &str = "each line must be whsec_ followed by 24 to 64 random bytes in base64, as printed by `echo \
                     whsec_$(openssl rand -base64 32)`";
@@ -20,7 +20,7 @@ impl Signer {
     /// Parses a file with one secret per line.
     pub(super) fn parse(text: &str, redactor: &mut Redactor) -> Result<Self, String> {
         let mut keys = Vec::new();
-        for (number, line) in text::trimmed_lines(text) {
+        for (number, line) in text_file::trimmed_lines(text) {
             let encoded = line.strip_prefix("whsec_").unwrap_or_default();
             let key = BASE64.decode(encoded).ok().filter(|key| (24..=64).contains(&key.len()));
             let key = key.ok_or_else(|| format!("line {number} is not a secret; {FORM}"))?;

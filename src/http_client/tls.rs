@@ -5,15 +5,13 @@ use std::sync::Arc;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use super::ClientError;
 use super::files::{Files, SettingFile};
-use crate::tls::{SystemRoots, is_ca_as_server};
-use outboxd_event::text;
+use crate::tls::{SystemRoots, certificates, is_ca_as_server, private_key};
 
 /// Builds the configuration. The system's root certificates are loaded only if `is_used` and there is no `ca_file`.
 pub(super) fn client_config(files: &Files, is_used: bool) -> Result<ClientConfig, ClientError> {
@@ -30,7 +28,8 @@ pub(super) fn client_config(files: &Files, is_used: bool) -> Result<ClientConfig
     match (&files.cert, &files.key) {
         (None, None) => Ok(builder.with_no_client_auth()),
         (Some(cert), Some(key)) => {
-            builder.with_client_auth_cert(certificates(cert)?, private_key(key)?).map_err(|error| match error {
+            let chain = cert.parse_pem(certificates)?;
+            builder.with_client_auth_cert(chain, key.parse_pem(private_key)?).map_err(|error| match error {
                 Error::InconsistentKeys(_) => {
                     key.error("the key does not belong to the first certificate in cert_file; use a matching pair")
                 }
@@ -56,29 +55,6 @@ fn system_roots() -> Result<RootCertStore, ClientError> {
     Ok(roots)
 }
 
-fn certificates(file: &SettingFile) -> Result<Vec<CertificateDer<'static>>, ClientError> {
-    let found: Result<Vec<_>, _> =
-        CertificateDer::pem_slice_iter(text::normalize_pem(&file.bytes).as_bytes()).collect();
-    match found {
-        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => Err(file.error(
-            "contains no certificate in PEM format (-----BEGIN CERTIFICATE-----); convert a DER file with `openssl \
-             x509 -inform der`",
-        )),
-        Err(_) => Err(file.error("a PEM section is incomplete or damaged; copy the file again")),
-    }
-}
-
-fn private_key(file: &SettingFile) -> Result<PrivateKeyDer<'static>, ClientError> {
-    // The parser's error may quote the key.
-    PrivateKeyDer::from_pem_slice(text::normalize_pem(&file.bytes).as_bytes()).map_err(|_| {
-        file.error(
-            "contains no complete, unencrypted private key in PEM format (-----BEGIN PRIVATE KEY-----); convert or \
-             decrypt it with `openssl pkey`",
-        )
-    })
-}
-
 /// Verifies servers against `ca_file`.
 ///
 /// `openssl req -x509` marks a self-signed certificate as a CA, and webpki refuses that from a server. Like curl, this
@@ -91,7 +67,7 @@ struct CaFile {
 
 impl CaFile {
     fn new(file: &SettingFile, provider: Arc<CryptoProvider>) -> Result<Self, ClientError> {
-        let listed = certificates(file)?;
+        let listed = file.parse_pem(certificates)?;
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(listed.iter().cloned());
         let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();

@@ -167,7 +167,6 @@ async fn dial_with_options(
         address
     };
     let connect = |addresses: Vec<ServerAddr>| async move {
-        let mut candidate = 0;
         // Loaded only after a failure, because a connection to a nats:// URL may not need any.
         let mut roots: Option<PrivateCopy> = None;
         loop {
@@ -178,7 +177,7 @@ async fn dial_with_options(
             let options = customize(base_options(nats, name, sink.clone(), permission_errors.clone()));
             let options = without_reconnects(options, connected.clone(), ended.clone());
             let mut copies = Vec::new();
-            let mut options = with_tls(with_auth(options, nats, secrets, candidate)?, nats, secrets, &mut copies)?;
+            let mut options = with_tls(with_auth(options, nats, secrets)?, nats, secrets, &mut copies)?;
             if let Some(roots) = &roots {
                 options = options.add_root_certificates(roots.path());
             }
@@ -193,10 +192,6 @@ async fn dial_with_options(
                 }
                 Err(error) => error,
             };
-            if permissions::is_auth_failure(error.kind()) && candidate + 1 < secrets.candidate_count() {
-                candidate += 1;
-                continue;
-            }
             let client_loads_roots = secrets.ca.is_none() && roots.is_none();
             if client_loads_roots && tls::may_lack_roots(&error, addresses.len()) {
                 roots = tls::readable_roots();
@@ -286,19 +281,13 @@ fn without_reconnects(options: ConnectOptions, connected: Arc<AtomicBool>, ended
     })
 }
 
-/// Adds the credentials. `candidate` selects one of the possible values of the password or token.
-fn with_auth(
-    mut options: ConnectOptions,
-    nats: &Nats,
-    secrets: &Secrets,
-    candidate: usize,
-) -> Result<ConnectOptions, DialError> {
-    if let Some(token) = secrets.token.get(candidate) {
+/// Adds the credentials.
+fn with_auth(mut options: ConnectOptions, nats: &Nats, secrets: &Secrets) -> Result<ConnectOptions, DialError> {
+    if let Some(token) = &secrets.token {
         options = options.token(token.clone());
     }
     if !nats.user.is_empty() {
-        let password = secrets.password.get(candidate).cloned().unwrap_or_default();
-        options = options.user_and_password(nats.user.clone(), password);
+        options = options.user_and_password(nats.user.clone(), secrets.password.clone().unwrap_or_default());
     }
     if let Some(seed) = &secrets.nkey_seed {
         options = options.nkey(seed.clone());
@@ -317,12 +306,20 @@ fn with_tls(
     secrets: &Secrets,
     copies: &mut Vec<PrivateCopy>,
 ) -> Result<ConnectOptions, DialError> {
+    // The client takes only paths, and cannot parse every encoding of the original files.
+    let mut path_of_copy = |pem: &str| {
+        let copy = PrivateCopy::new(pem.as_bytes());
+        let copy = copy.map_err(|error| dial_error(format!("cannot copy the files of [nats.tls]: {error}")))?;
+        let path = copy.path();
+        copies.push(copy);
+        Ok::<_, DialError>(path)
+    };
     if let Some(ca) = &secrets.ca {
-        options = options.add_root_certificates(ca.path(copies)?).require_tls(true);
+        options = options.add_root_certificates(path_of_copy(ca)?).require_tls(true);
     }
     match (&secrets.cert, &secrets.key) {
         (Some(cert), Some(key)) => {
-            options = options.add_client_certificate(cert.path(copies)?, key.path(copies)?).require_tls(true);
+            options = options.add_client_certificate(path_of_copy(cert)?, path_of_copy(key)?).require_tls(true);
         }
         (None, None) => {}
         (Some(_), None) | (None, Some(_)) => {

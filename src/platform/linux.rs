@@ -21,9 +21,8 @@ pub(crate) use directories::DirectoryNotifier;
 pub(crate) use inotify::{CloseNotifier, FileNotifier, OpenWatcher, WalNotifier};
 pub(crate) use processes::*;
 
-/// Directories whose secrets are safe whatever their mode. systemd credentials are protected by ACLs. The kernel's
-/// random values, used as a token that no client has, differ for each reader.
-pub(crate) const SPECIAL_SECRET_DIRS: &[&str] = &["/run/credentials", "/proc/sys/kernel/random"];
+/// Directories whose secrets are safe whatever their mode. systemd credentials are protected by ACLs.
+pub(crate) const SPECIAL_SECRET_DIRS: &[&str] = &["/run/credentials"];
 
 /// Creates a stream socket that child processes do not inherit.
 pub(crate) fn unix_socket() -> io::Result<OwnedFd> {

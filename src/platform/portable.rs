@@ -1,14 +1,13 @@
 //! Implementations that need only POSIX.
 
-use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{AddressFamily, SocketType};
+use tempfile::NamedTempFile;
 
 use super::Credentials;
 use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
@@ -25,25 +24,17 @@ pub(crate) fn unix_socket() -> io::Result<OwnedFd> {
 ///
 /// An unlinked file would not do: opening `/dev/fd/N` on macOS shares the offset, so it could be read only once.
 #[derive(Debug)]
-pub(crate) struct TemporaryCopy(PathBuf);
+pub(crate) struct TemporaryCopy(NamedTempFile);
 
 impl TemporaryCopy {
     pub(crate) fn new(mut contents: impl Read) -> io::Result<Self> {
-        let path = std::env::temp_dir().join(format!("outboxd-{}", uuid::Uuid::now_v7()));
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
-        let copy = Self(path);
+        let mut file = NamedTempFile::with_prefix("outboxd-")?;
         io::copy(&mut contents, &mut file)?;
-        Ok(copy)
+        Ok(Self(file))
     }
 
     pub(crate) fn path(&self) -> PathBuf {
-        self.0.clone()
-    }
-}
-
-impl Drop for TemporaryCopy {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.0);
+        self.0.path().to_owned()
     }
 }
 

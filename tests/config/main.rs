@@ -135,7 +135,7 @@ fn reference_table<'a, T: 'a>(
             _ => format!("**Default:** `{}`.", key.default),
         };
         let values = format!("{default} **Must be** {}.", key.kind.describe());
-        let mut sources = format!("**Reload:** {}.", key.class.as_str());
+        let mut sources = format!("**Reload:** {}.", key.class);
         if let Some(variable) = variable(key) {
             sources += &format!(" **Environment:** `{variable}`.");
         }
@@ -165,7 +165,7 @@ fn config_toml_sets_every_effective_key_except_handlers_webhooks_and_dependent_d
     let set: BTreeSet<&str> = loaded.origins.keys().map(String::as_str).collect();
     let all: BTreeSet<&str> = KEYS
         .iter()
-        .filter(|key| is_in_defaults(key) && key.attribute != Attribute::Obsolete)
+        .filter(|key| is_in_defaults(key))
         .map(|key| key.path)
         .filter(|path| !["inbox.handler", "inbox.on_failed", "nats.enabled", "relay.subject"].contains(path))
         .collect();
@@ -173,14 +173,16 @@ fn config_toml_sets_every_effective_key_except_handlers_webhooks_and_dependent_d
 }
 
 #[test]
-fn keys_without_effect_are_accepted_and_absent_from_config_toml() {
-    let keys: Vec<&Key> = KEYS.iter().filter(|key| key.attribute == Attribute::Obsolete).collect();
-    let paths: Vec<&str> = keys.iter().map(|key| key.path).collect();
-    assert_eq!(paths, ["inbox.on_gap", "inbox.gap_wait"]);
-    for key in keys {
-        let loaded = parse(&file_with(key, key.default)).unwrap_or_else(|p| panic!("{}: {p}", key.path));
-        assert!(loaded.origins.contains_key(key.path), "{}", key.path);
-        assert!(!checked_in_file().contains(key.split().1), "config.toml mentions {}", key.path);
+fn keys_without_effect_are_skipped_with_a_warning() {
+    for table in ["[inbox]", "[[inbox]]"] {
+        let text = format!("{table}\non_gap = 'apply'\ngap_wait = '1m'");
+        assert_eq!(parse(&text).unwrap().config, parse(table).unwrap().config);
+        let expected = ["2:1: inbox.on_gap has no effect; remove it", "3:1: inbox.gap_wait has no effect; remove it"];
+        assert_eq!(warnings(&text), expected);
+    }
+    for variable in [("OUTBOXD_INBOX_ON_GAP", "wait"), ("OUTBOXD_INBOX_GAP_WAIT", "1m")] {
+        let warnings = parse_env(&[variable]).unwrap().warnings;
+        assert!(warnings[0].message.ends_with("has no effect; remove the variable"), "{warnings:?}");
     }
 }
 

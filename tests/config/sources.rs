@@ -219,7 +219,7 @@ fn unreadable_file_reports_the_reason() {
     assert!(text.contains("folder: cannot read the configuration"), "{text}");
     std::fs::write(fixture.0.path().join("latin1"), b"# ok\nsource = \"\xfc\"\n").unwrap();
     let text = config::load(&fixture.options(Some("latin1"), None, &[])).unwrap_err().to_string();
-    assert!(text.contains("latin1:2:11: not UTF-8"), "{text}");
+    assert!(text.contains("latin1: line 2 is not UTF-8"), "{text}");
 }
 
 #[test]

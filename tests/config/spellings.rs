@@ -171,3 +171,26 @@ fn produce_without_token_warns_if_it_has_no_effect() {
     }
     assert_eq!(warnings(&text("127.0.0.1:8787")), [""; 0]);
 }
+
+#[test]
+fn secret_that_is_not_used_as_saved_is_named_in_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("secret");
+    let warnings = |key: &str, contents: &[u8]| {
+        std::fs::write(&path, contents).unwrap();
+        let user = if key == "nats.password_file" { "app" } else { "" };
+        let text = Some(format!("{key} = {path:?}\nnats.user = {user:?}"));
+        let loaded = outboxd::config::load(&outboxd::config::LoadOptions { text, ..Default::default() }).unwrap();
+        Vec::from_iter(loaded.warnings.into_iter().map(|warning| warning.message))
+    };
+    for key in ["nats.password_file", "nats.token_file", "http.token_file"] {
+        let name = format!("{key}: {}: ", path.display());
+        assert_eq!(warnings(key, "\u{feff}hunter 2\r\n".as_bytes()), [""; 0]);
+        assert_eq!(warnings(key, b"h\xFCnter2"), [format!("{name}line 1 is not UTF-8 text; save the file as UTF-8")]);
+        for padded in [" hunter2\n", "hunter2\t\r\n", "\nhunter2"] {
+            let found = warnings(key, padded.as_bytes());
+            assert!(!found.concat().contains("hunter2"), "{found:?}");
+            assert_eq!(found.concat().starts_with(&format!("{name}the white space")), key != "http.token_file");
+        }
+    }
+}

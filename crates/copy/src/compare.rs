@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use data_encoding::HEXLOWER;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Row, Rows, Statement, params_from_iter};
 use serde::Serialize;
@@ -389,7 +390,7 @@ fn literal(value: ValueRef<'_>) -> String {
             (format!("'{}'", start.replace('\'', "''")), bytes.len())
         }
         ValueRef::Blob(bytes) => {
-            let digits: String = bytes.iter().take(SHOWN_BYTES).map(|byte| format!("{byte:02x}")).collect();
+            let digits = HEXLOWER.encode(&bytes[..bytes.len().min(SHOWN_BYTES)]);
             (format!("x'{digits}'"), bytes.len())
         }
     };

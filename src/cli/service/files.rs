@@ -5,8 +5,10 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+
+use tempfile::NamedTempFile;
 
 use super::account::DEFAULT_ACCOUNT;
 use super::refusal::Refusal;
@@ -109,16 +111,12 @@ fn write(path: &Path, content: &Content) -> io::Result<()> {
     };
     let directory = parent_dir(path);
     create_directory(directory)?;
-    let temporary = directory.join(format!(".outboxd-{}.tmp", uuid::Uuid::now_v7()));
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-    let mut complete = || {
-        file.write_all(bytes)?;
-        fchown(&file, Some(0), Some(gid))?;
-        file.set_permissions(Permissions::from_mode(mode))?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    complete().inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+    let mut file = NamedTempFile::with_prefix_in(".outboxd-", directory)?;
+    file.write_all(bytes)?;
+    fchown(&file, Some(0), Some(gid))?;
+    file.as_file().set_permissions(Permissions::from_mode(mode))?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
     File::open(directory)?.sync_all()
 }
 

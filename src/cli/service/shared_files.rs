@@ -6,6 +6,8 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use data_encoding::HEXLOWER;
+
 use super::files::{self, Content, FileChange};
 use super::refusal::Refusal;
 
@@ -40,7 +42,7 @@ struct CopyRecord {
 impl CopyRecord {
     fn of(executable: &[u8]) -> Self {
         let digest = ring::digest::digest(&ring::digest::SHA256, executable);
-        let sha256 = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        let sha256 = HEXLOWER.encode(digest.as_ref());
         Self { version: env!("CARGO_PKG_VERSION").into(), sha256 }
     }
 

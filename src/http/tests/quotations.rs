@@ -20,7 +20,7 @@ async fn stored_quotations_are_masked_unless_the_caller_may_operate() {
     let server = start_server_with(config).await;
     server.database().execute_batch(ROWS).unwrap();
     server.statistics.lock().unwrap().as_mut().unwrap().counts.waiting.reason = "HTTP 422: card-4242".into();
-    let bearer = |role: Role| format!("Authorization: Bearer {}\r\n", issue(&file, role.name(), role).unwrap());
+    let bearer = |role: Role| format!("Authorization: Bearer {}\r\n", issue(&file, &role.to_string(), role).unwrap());
     let [producer, reader, operator] = [Role::Produce, Role::Read, Role::Operate].map(bearer);
     let get = async |path: &str, token: &str| server.send(Method::GET, path, token, "").await;
 

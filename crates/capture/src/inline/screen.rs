@@ -3,6 +3,7 @@
 //! A trigger cannot apply the [rules](crate::common::secrets::rows). The relay therefore checks each event
 //! that it has read, and has the secrets removed by `erase::secrets` before it sends the event.
 
+use data_encoding::HEXLOWER;
 use foldhash::HashMap;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Transaction};
@@ -17,7 +18,6 @@ use crate::common::secrets::name_lookup::NameLookup;
 use crate::common::secrets::rows::{self, Omitted, RowRules, UnsentName};
 use crate::common::spec::CaptureSpec;
 use outboxd_event::PendingEvent;
-use outboxd_event::text::from_hex;
 use outboxd_store::schema;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::sql_value::SqlValue;
@@ -96,7 +96,7 @@ impl<'a> RowImage<'a> {
     fn guess_blobs(&mut self) {
         for (_, value) in &mut self.0 {
             if let SqlValue::Text(text) = value
-                && let Some(bytes) = from_hex(text)
+                && let Ok(bytes) = HEXLOWER.decode(text.as_bytes())
             {
                 *value = SqlValue::Blob(bytes);
             }

@@ -1,12 +1,10 @@
 //! Converts between SQLite values and the JSON of captured events, without losing a bit or a storage class.
 
-use std::fmt::Write as _;
-
+use data_encoding::HEXLOWER;
 use serde_json::Value as Json;
 
 use crate::sqlite::sql_value::SqlValue;
 use outboxd_event::envelope::json;
-use outboxd_event::text::from_hex;
 
 impl<'a> SqlValue<'a> {
     /// Reads a JSON value. `class` is its entry in `types`. Returns `None` if it is not a value of that class.
@@ -30,8 +28,8 @@ impl<'a> SqlValue<'a> {
     /// Reads a string that represents a value of this storage class.
     pub fn of_class(text: &str, class: &str) -> Option<Self> {
         match (class, text) {
-            ("blob", _) => from_hex(text).map(Self::Blob),
-            (RAW_TEXT, _) => from_hex(text).map(Self::RawText),
+            ("blob", _) => HEXLOWER.decode(text.as_bytes()).ok().map(Self::Blob),
+            (RAW_TEXT, _) => HEXLOWER.decode(text.as_bytes()).ok().map(Self::RawText),
             ("integer", _) => text.parse().ok().map(Self::Integer),
             ("real", "Infinity") => Some(Self::Real(f64::INFINITY)),
             ("real", "-Infinity") => Some(Self::Real(f64::NEG_INFINITY)),
@@ -48,23 +46,14 @@ impl<'a> SqlValue<'a> {
             Self::Real(f64::NEG_INFINITY) => ("-Infinity".into(), Some("real")),
             Self::Real(number) => ((*number).into(), None),
             Self::Text(text) => (text.as_ref().into(), None),
-            Self::RawText(bytes) => (to_hex(bytes).into(), Some(RAW_TEXT)),
-            Self::Blob(bytes) => (to_hex(bytes).into(), Some("blob")),
+            Self::RawText(bytes) => (HEXLOWER.encode(bytes).into(), Some(RAW_TEXT)),
+            Self::Blob(bytes) => (HEXLOWER.encode(bytes).into(), Some("blob")),
         }
     }
 }
 
 /// The class of [`SqlValue::RawText`].
 const RAW_TEXT: &str = "raw text";
-
-fn to_hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(2 * bytes.len());
-    for byte in bytes {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
-}
 
 #[cfg(test)]
 mod tests {

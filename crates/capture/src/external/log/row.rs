@@ -2,6 +2,7 @@
 //!
 //! The log and the comparison both use these functions, so a row has the same hash wherever it was read.
 
+use data_encoding::HEXLOWER;
 use rusqlite::Connection;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use twox_hash::XxHash64;
@@ -10,7 +11,6 @@ use super::layout::Layout;
 use crate::common::plan::{EMPTY_KEY, split_id};
 use crate::common::secrets::name_lookup::NameLookup;
 use crate::common::secrets::rows::UnsentName;
-use outboxd_event::text::from_hex;
 use outboxd_store::sqlite::sql_value::OwnedValue;
 
 /// The bytes of [`DROPPED`](crate::common::row_json::DROPPED).
@@ -107,7 +107,7 @@ pub(crate) fn key_of_id(id: &str, length: usize, sample: &[OwnedValue]) -> Optio
         let value = match sample.get(index) {
             None | Some(OwnedValue::Integer(_)) => part.parse().ok().map(OwnedValue::Integer),
             Some(OwnedValue::Real(_)) => part.parse().ok().map(OwnedValue::Real),
-            Some(OwnedValue::Blob(_)) => from_hex(part).map(OwnedValue::Blob),
+            Some(OwnedValue::Blob(_)) => HEXLOWER.decode(part.as_bytes()).ok().map(OwnedValue::Blob),
             Some(_) => None,
         };
         let has_same_id = |value: &OwnedValue| {

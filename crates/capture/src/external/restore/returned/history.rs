@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use data_encoding::HEXLOWER;
 use rusqlite::Connection;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -9,7 +10,6 @@ use serde_json::value::RawValue;
 use crate::common::plan::Image;
 use crate::external::log::row;
 use crate::external::store::READ;
-use outboxd_event::text::from_hex;
 use outboxd_event::{AggregateKey, limits};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::sql_value::OwnedValue;
@@ -104,7 +104,7 @@ impl CaptureMember {
         let Ok(string) = serde_json::from_str::<String>(json) else { return number(json) };
         match self.types.get(label).map(String::as_str) {
             None => Some(OwnedValue::Text(string.into())),
-            Some("blob") => from_hex(&string).map(OwnedValue::Blob),
+            Some("blob") => HEXLOWER.decode(string.as_bytes()).ok().map(OwnedValue::Blob),
             Some(_) => number(&string),
         }
     }
