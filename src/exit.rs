@@ -97,7 +97,7 @@ impl From<Exit> for u8 {
     }
 }
 
-/// An unknown code, as from a newer daemon, is a [`Exit::Failure`].
+/// An unknown code is a [`Exit::Failure`].
 impl From<u8> for Exit {
     fn from(code: u8) -> Self {
         let known = [Exit::Ok, Exit::Usage, Exit::Partial, Exit::Unavailable, Exit::Internal, Exit::Config];

@@ -16,7 +16,7 @@ use crate::control::ControlMsg;
 use crate::control::protocol::{Fault, Request};
 use crate::database::writer::JobKind;
 use crate::exit::Exit;
-use crate::status::document::PauseEnd;
+use crate::status::pause_end::PauseEnd;
 use outboxd_admin::erase::columns;
 use outboxd_admin::erase::excluded;
 use outboxd_capture as capture;

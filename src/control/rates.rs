@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::status::document;
+use crate::status::snapshot::Rates;
 use crate::telemetry::metrics::{Metrics, Totals};
 use crate::telemetry::recent_log;
 
@@ -31,15 +31,15 @@ impl RateMeter {
     }
 
     /// Returns the average rates between the oldest sample and `totals`, which were read at `now`.
-    pub(crate) fn per_second(&self, now: Instant, totals: Totals) -> document::Rates {
+    pub(crate) fn per_second(&self, now: Instant, totals: Totals) -> Rates {
         let samples = self.0.lock();
-        let Some((since, before)) = samples.front() else { return document::Rates::default() };
+        let Some((since, before)) = samples.front() else { return Rates::default() };
         let seconds = now.saturating_duration_since(*since).as_secs_f64();
         // Two readings that are very close together give no meaningful rate.
         let rate = |now: u64, before: u64| {
             if seconds < 0.1 { 0.0 } else { (now.saturating_sub(before) as f64 / seconds * 10.0).round() / 10.0 }
         };
-        document::Rates {
+        Rates {
             published_per_second: rate(totals.published, before.published),
             applied_per_second: rate(totals.applied, before.applied),
             ingested_per_second: rate(totals.ingested, before.ingested),
@@ -55,7 +55,7 @@ mod tests {
     async fn rate_covers_only_the_sliding_window() {
         let rates = RateMeter::default();
         let metrics = Metrics::new();
-        assert_eq!(rates.per_second(Instant::now(), metrics.totals()), document::Rates::default());
+        assert_eq!(rates.per_second(Instant::now(), metrics.totals()), Rates::default());
         metrics.published(1_000_000);
         let sampler = rates.clone();
         let counted = metrics.clone();
@@ -69,7 +69,7 @@ mod tests {
         assert!((now.published_per_second - 50.0).abs() < 3.0, "{now:?}");
         assert!((now.applied_per_second - 2.0).abs() < 0.2, "{now:?}");
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert_eq!(rates.per_second(Instant::now(), metrics.totals()), document::Rates::default());
+        assert_eq!(rates.per_second(Instant::now(), metrics.totals()), Rates::default());
         task.abort();
     }
 }

@@ -15,7 +15,8 @@ use crate::control::erase::Erasure;
 use crate::control::history::Sample;
 use crate::http::response::Json;
 use crate::http::{assets, captures, events, health, ndjson, operate, problem, queries};
-use crate::status::document::{Status, TenantList};
+use crate::status::document::Status;
+use crate::status::tenant_summary::TenantList;
 use crate::telemetry::recent_log::LogLine;
 use crate::telemetry::request_log::LoggedRequest;
 use outboxd_admin::reports::browse::{EventCounts, EventPayload};
@@ -68,7 +69,7 @@ fn response_schemas() -> Map<String, Value> {
     generator.take_definitions(true)
 }
 
-/// Removes what concerns only the Rust source: the defaults for reading an older daemon's status, the formats of
+/// Removes what concerns only the Rust source: the defaults for reading omitted fields, the formats of
 /// Rust's unsigned integers, and the line breaks within a paragraph of a comment.
 fn tidy(schema: &mut Schema) {
     schema.remove("default");

@@ -19,7 +19,7 @@ use crate::http::problem::{Problem, bad_request};
 use crate::http::queries::{query_params, row_limit};
 use crate::http::response::{Json, JsonResult};
 use crate::limits;
-use crate::status::document::TenantList;
+use crate::status::tenant_summary::TenantList;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::suggest;
 use outboxd_store::suggestion::{Target, Tenants};

@@ -1,8 +1,11 @@
 //! Everything that is known about a database at one moment. Every view is built from a [`Snapshot`].
 
-use super::document::{Rates, TenantSummary, TenantsStatus};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
 use super::files::FileStatus;
 use super::startup;
+use super::tenant_summary::{TenantSummary, TenantsStatus};
 use crate::telemetry::heartbeat::LoopStatus;
 use crate::telemetry::shared_status::{
     ConsumerStatus, DaemonState, DatabasePhase, LiveDatabaseStatus, LiveProcessStatus, LiveStatus, NatsStatus,
@@ -27,6 +30,16 @@ pub(crate) struct Snapshot<'a> {
     pub rates: Rates,
     pub stuck: &'a [LoopStatus],
     pub scope: Scope<'a>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Rates {
+    /// Events recorded as published.
+    pub published_per_second: f64,
+    /// Inbound events applied.
+    pub applied_per_second: f64,
+    /// Events received over HTTP.
+    pub ingested_per_second: f64,
 }
 
 /// Who knows what the statistics do not show.
@@ -198,6 +211,13 @@ impl<'a> Snapshot<'a> {
 
     pub(super) fn webhook_state(&self, webhook: &WebhookCounts) -> WebhookState {
         WebhookState::new(webhook, &self.stats.counts, self.database())
+    }
+
+    /// Returns when and why an event was last not delivered to a webhook.
+    pub(super) fn last_error_of(&self, webhook: &WebhookCounts) -> Option<(Millis, String)> {
+        let live = self.database().webhooks.get(&webhook.name);
+        let recent = live.into_iter().flat_map(|live| [&live.outage, &live.last_error]);
+        [&webhook.last_error].into_iter().chain(recent).flatten().max_by_key(|(at, _)| *at).cloned()
     }
 
     /// Returns whether a webhook's endpoint rejects events and accepts none.

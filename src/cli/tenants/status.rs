@@ -11,7 +11,7 @@ use crate::cli::render::{self, Listing, cells};
 use crate::cli::{CliError, Exit};
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
-use crate::status::document::{TenantList, TenantState, TenantSummary, TenantsStatus};
+use crate::status::tenant_summary::{TenantList, TenantState, TenantSummary, TenantsStatus};
 use crate::status::tenants::{SETUP_TIME, TenantTable, closed_condition};
 use outboxd_admin::maintenance::session;
 use outboxd_store::suggest;

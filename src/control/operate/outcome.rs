@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::exit::Exit;
-use crate::status::document::PauseEnd;
+use crate::status::pause_end::PauseEnd;
 use outboxd_admin::erase::EraseProgress;
 use outboxd_capture::backfill::BackfillProgress;
 use outboxd_capture::exclusion::Exclusion;

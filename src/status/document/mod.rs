@@ -6,28 +6,28 @@
 mod build;
 mod capture;
 mod database_problems;
-mod tenants;
+mod diagnosed;
 mod webhook;
-
-use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::status::activity::Activity;
+use crate::status::pause_end::PauseEnd;
 use crate::status::problems::StatusProblem;
+use crate::status::snapshot::Rates;
+use crate::status::tenant_summary::{TenantSummary, TenantsStatus};
 use crate::telemetry::shared_status::{
     ConfigStatus, ConsumerStatus, DaemonState, ListenerStatus, NatsStatus, RelayRole, WebhookState,
 };
 pub(crate) use capture::{CaptureStatus, WithheldColumns};
 pub(crate) use database_problems::DatabaseProblems;
+pub(crate) use diagnosed::Diagnosed;
 use outboxd_admin::reports::statistics::{
     ApplicationFile, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
 };
 use outboxd_copy::handler::status::CopyStatus;
-use outboxd_event::{Millis, time};
 use outboxd_inbox::commands::browse::WaitingTotals;
-pub(crate) use tenants::{TenantList, TenantProblem, TenantState, TenantSummary, TenantWebhook, TenantsStatus};
 pub(crate) use webhook::WebhookStatus;
 
 /// The status of a daemon and its database.
@@ -81,42 +81,6 @@ pub(crate) struct Status {
     pub stuck: Vec<String>,
     /// Problems that need an operator's attention, most severe first.
     pub troubles: Vec<StatusProblem>,
-}
-
-/// When a pause ends.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub(crate) enum PauseEnd {
-    /// The pause lasts until `outboxd resume`.
-    #[serde(rename = "until resume")]
-    OnResume,
-    /// An RFC 3339 timestamp.
-    #[serde(untagged)]
-    At(String),
-}
-
-impl PauseEnd {
-    /// Converts the stored end of a pause, which is `Millis::MAX` if it has no time limit.
-    pub(crate) fn new(end: Millis) -> Self {
-        if end == Millis::MAX { Self::OnResume } else { Self::At(time::rfc3339(end)) }
-    }
-
-    /// Orders the ends by time. The timestamps have a fixed width, and are in UTC.
-    pub(crate) fn sort_key(&self) -> (bool, &str) {
-        match self {
-            Self::At(timestamp) => (false, timestamp),
-            Self::OnResume => (true, ""),
-        }
-    }
-}
-
-impl fmt::Display for PauseEnd {
-    /// Formats the end as a phrase that follows "until".
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::OnResume => "resume",
-            Self::At(timestamp) => timestamp,
-        })
-    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -185,16 +149,6 @@ pub(crate) struct DurableStatus {
     pub counts: DurableCounts,
     #[serde(flatten)]
     pub consumer: ConsumerStatus,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct Rates {
-    /// Events recorded as published.
-    pub published_per_second: f64,
-    /// Inbound events applied.
-    pub applied_per_second: f64,
-    /// Events received over HTTP.
-    pub ingested_per_second: f64,
 }
 
 /// The status of the database.
@@ -268,6 +222,7 @@ mod tests {
     use super::*;
     use crate::telemetry::shared_status::{DatabasePhase, LiveStatus, ParkedAggregate};
     use outboxd_admin::reports::statistics::{Counts, DatabaseStats};
+    use outboxd_event::Millis;
     use serde_json::Value;
 
     /// The fields that external programs rely on.

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::PauseEnd;
+use crate::status::pause_end::PauseEnd;
 use crate::status::snapshot::Snapshot;
 use crate::telemetry::shared_status::WebhookState;
 use outboxd_admin::reports::statistics::{Retries, WebhookBacklog, WebhookCounts};
@@ -50,14 +50,13 @@ impl WebhookStatus {
         webhooks
     }
 
-    pub(in crate::status) fn new(webhook: WebhookCounts, snapshot: &Snapshot<'_>) -> Self {
+    fn new(webhook: WebhookCounts, snapshot: &Snapshot<'_>) -> Self {
         let live = snapshot.database();
         let state = snapshot.webhook_state(&webhook);
         let rejecting = snapshot.is_rejecting(&webhook);
         let requests = live.webhooks.get(&webhook.name).cloned().unwrap_or_default();
         let outage_since = requests.outage.as_ref().map(|(since, _)| time::rfc3339(*since));
-        let errors = [webhook.last_error, requests.outage, requests.last_error].into_iter().flatten();
-        let (last_error_at, last_error) = split(errors.max_by_key(|(at, _)| *at));
+        let (last_error_at, last_error) = split(snapshot.last_error_of(&webhook));
         let (last_response_at, last_response) = split(requests.last_response);
         Self {
             url: live.webhook_urls.get(&webhook.name).cloned().unwrap_or_default(),

@@ -4,7 +4,7 @@
 //! problem in [`find`](super::find). Every view then shows it.
 
 use super::{ProblemLevel, ProblemTopic};
-use crate::status::document::TenantProblem;
+use crate::status::tenant_summary::TenantProblem;
 use outboxd_admin::maintenance::check::Level;
 
 /// How the views treat a kind of problem.

@@ -4,8 +4,8 @@ use super::catalog::ProblemKind::{self, *};
 use super::description::Description;
 use super::outbox::NAMED_PARKED;
 use super::{capture, database, disks, inbox, outbox, tenants, webhooks};
-use crate::status::document::{TenantsStatus, WebhookStatus};
 use crate::status::snapshot::{Durable, Origin, Scope, Snapshot, TenantFile};
+use crate::status::tenant_summary::TenantsStatus;
 use crate::telemetry::shared_status::{
     CaptureLog, ConsumerState, ConsumerStatus, DaemonState, LastReload, RelayRole, WebhookState,
 };
@@ -414,7 +414,7 @@ fn find_in_webhooks<'a>(snapshot: &'a Snapshot<'a>, found: &mut Found<'a>) {
     // An outage is known even if the statistics are not.
     for webhook in snapshot.unrecorded_webhooks() {
         if snapshot.webhook_state(&webhook) == WebhookState::Outage {
-            found.add(WebhookUnavailable, move || unavailable(&webhook, snapshot));
+            found.add(WebhookUnavailable, move || webhooks::unavailable(&webhook, snapshot));
         }
     }
     if !snapshot.can_write() || !snapshot.may_be_late() {
@@ -428,10 +428,6 @@ fn find_in_webhooks<'a>(snapshot: &'a Snapshot<'a>, found: &mut Found<'a>) {
     }
 }
 
-fn unavailable(webhook: &WebhookCounts, snapshot: &Snapshot<'_>) -> Description {
-    webhooks::unavailable(&WebhookStatus::new(webhook.clone(), snapshot))
-}
-
 fn find_in_webhook<'a>(webhook: &'a WebhookCounts, snapshot: &'a Snapshot<'a>, found: &mut Found<'a>) {
     let name = webhook.name.as_str();
     let backlog = webhook.backlog;
@@ -443,7 +439,7 @@ fn find_in_webhook<'a>(webhook: &'a WebhookCounts, snapshot: &'a Snapshot<'a>, f
     let is_rejecting = !snapshot.is_row() && snapshot.is_rejecting(webhook);
     let retries = webhook.retries.as_deref().filter(|retries| retries.lasting && snapshot.paused_until().is_none());
     match (webhook.paused_until, webhook.pause_reason.as_deref().and_then(present)) {
-        _ if has_outage => found.add(WebhookUnavailable, || unavailable(webhook, snapshot)),
+        _ if has_outage => found.add(WebhookUnavailable, || webhooks::unavailable(webhook, snapshot)),
         (Some(_), Some(response)) => found.add(WebhookGone, || webhooks::gone(name, response)),
         (Some(until), None) => found.add(WebhookPaused, move || webhooks::paused(name, until)),
         _ if is_rejecting => found.add_if(WebhookRejecting, retries, |retries| webhooks::rejecting(name, retries)),

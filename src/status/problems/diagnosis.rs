@@ -3,27 +3,19 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Problem, ProblemKind, find};
-use crate::status::document::{Status, TenantProblem, TenantSummary};
-use crate::status::snapshot::Snapshot;
+use crate::status::snapshot::{Scope, Snapshot};
+use crate::status::tenant_summary::{TenantProblem, TenantSummary};
 use outboxd_admin::maintenance::check::{Finding, Level};
 use outboxd_store::suggest;
 
-/// What `doctor` gets from a daemon, or from the files.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Diagnosed {
-    pub status: Status,
-    pub problems: Vec<Diagnosis>,
-}
-
-impl Diagnosed {
-    pub(crate) fn new(snapshot: &Snapshot<'_>) -> Self {
-        let status = Status::new(snapshot);
-        let mut problems = snapshot.with_target(|| Vec::from_iter(find(snapshot).iter().map(Diagnosis::of_problem)));
-        let worst = status.tenant.as_ref().and_then(Diagnosis::of_tenant);
-        let worst = worst.filter(|worst| !worst.is_in(&problems));
+/// Returns all problems of a snapshot.
+pub(in crate::status) fn diagnose(snapshot: &Snapshot<'_>) -> Vec<Diagnosis> {
+    let mut problems = snapshot.with_target(|| Vec::from_iter(find(snapshot).iter().map(Diagnosis::of_problem)));
+    if let Scope::Tenant(_, Some(summary)) = snapshot.scope {
+        let worst = Diagnosis::of_tenant(summary).filter(|worst| !worst.is_in(&problems));
         problems.extend(worst);
-        Self { status, problems }
     }
+    problems
 }
 
 /// A problem in the words of `doctor`.

@@ -31,7 +31,8 @@ pub(crate) use database::finish_maintenance;
 use description::Description;
 pub(crate) use detection::{LATE_SECONDS, STARTUP_SECONDS};
 pub(super) use detection::{Problem, find};
-pub(crate) use diagnosis::{Diagnosed, Diagnosis, merge};
+pub(super) use diagnosis::diagnose;
+pub(crate) use diagnosis::{Diagnosis, merge};
 pub(super) use outbox::NAMED_PARKED;
 pub(crate) use outbox::{backlog, describe_loss, loss_remedy, source_taken_fix};
 

@@ -1,7 +1,7 @@
 //! Describes the problems of the outbox's events and of the stream.
 
 use super::description::Description;
-use crate::status::document::PauseEnd;
+use crate::status::pause_end::PauseEnd;
 use crate::telemetry::humanize::{abridged, count, count_with, duration};
 use crate::telemetry::shared_status::{LiveDatabaseStatus, NatsStatus, ReturnedMessages};
 use outboxd_admin::reports::statistics::{OutboxCounts, Retries};

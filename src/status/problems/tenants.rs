@@ -1,7 +1,7 @@
 //! Describes the problems of one tenant, and sums up those of all tenants.
 
 use super::description::Description;
-use crate::status::document::{TenantProblem, TenantsStatus};
+use crate::status::tenant_summary::{TenantProblem, TenantsStatus};
 use crate::telemetry::humanize::{abridged, bytes, count};
 use outboxd_store::suggest;
 use outboxd_tenants::inspect::SchemaWarning;

@@ -4,7 +4,7 @@ mod views;
 mod webhooks;
 
 use super::*;
-use crate::status::document::Status;
+use crate::status::document::{Diagnosed, Status};
 use crate::status::snapshot::Origin;
 use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
 use outboxd_admin::maintenance::check::Level;

@@ -2,10 +2,11 @@
 
 use super::description::Description;
 use super::outbox::{blocked, since, waiting_for_retry};
-use crate::status::document::{PauseEnd, WebhookStatus};
+use crate::status::pause_end::PauseEnd;
+use crate::status::snapshot::Snapshot;
 use crate::telemetry::humanize::{count, count_with, duration};
-use outboxd_admin::reports::statistics::{Retries, WebhookBacklog};
-use outboxd_event::Millis;
+use outboxd_admin::reports::statistics::{Retries, WebhookBacklog, WebhookCounts};
+use outboxd_event::{Millis, time};
 use outboxd_store::suggest;
 
 pub(super) fn removed(name: &str, WebhookBacklog { pending, failed, .. }: WebhookBacklog) -> Description {
@@ -17,9 +18,13 @@ pub(super) fn removed(name: &str, WebhookBacklog { pending, failed, .. }: Webhoo
     Description::new(format!("Webhook {name} is no longer configured"), detail).of_webhook(name)
 }
 
-pub(super) fn unavailable(webhook: &WebhookStatus) -> Description {
-    let WebhookStatus { name, outage_since, retry_after, last_error, .. } = webhook;
-    let delay = retry_after.as_ref().map_or(String::new(), |until| {
+pub(super) fn unavailable(webhook: &WebhookCounts, snapshot: &Snapshot<'_>) -> Description {
+    let name = &webhook.name;
+    let live = snapshot.database().webhooks.get(name).cloned().unwrap_or_default();
+    let outage_since = live.outage.map(|(since, _)| time::rfc3339(since));
+    let (_, last_error) = snapshot.last_error_of(webhook).unwrap_or_default();
+    let retry_after = live.retry_after.filter(|until| *until > snapshot.now).map(time::rfc3339);
+    let delay = retry_after.map_or(String::new(), |until| {
         let resume = suggest!(Resume, "--webhook", name);
         format!(
             "The endpoint's Retry-After header has asked for no requests until {until}. To send earlier, run \
@@ -32,7 +37,7 @@ pub(super) fn unavailable(webhook: &WebhookStatus) -> Description {
         since(outage_since.as_deref()),
         suggest!(WebhookTest, name)
     );
-    Description::with_response(format!("Webhook {name} is unavailable"), last_error, advice).of_webhook(name)
+    Description::with_response(format!("Webhook {name} is unavailable"), &last_error, advice).of_webhook(name)
 }
 
 pub(super) fn gone(name: &str, response: &str) -> Description {

@@ -4,9 +4,10 @@ use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
 use super::peers::{Peers, Profile};
-use crate::status::document::{PauseEnd, TenantProblem, TenantSummary, TenantWebhook};
+use crate::status::pause_end::PauseEnd;
 use crate::status::problems::{self, NAMED_PARKED, Problem, ProblemKind};
 use crate::status::snapshot::{Origin, Scope, Snapshot, TenantFile};
+use crate::status::tenant_summary::{TenantProblem, TenantSummary, TenantWebhook};
 use crate::telemetry::heartbeat::LoopStatus;
 use crate::telemetry::shared_status::{LiveDatabaseStatus, LiveProblems, SharedDatabaseStatus};
 use outboxd_admin::reports::statistics::{DatabaseStats, OutboxCounts, WebhookBacklog};

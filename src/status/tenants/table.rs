@@ -11,10 +11,10 @@ use super::peers::Peers;
 use super::totals;
 use crate::database::directory_watcher::WatcherStatus;
 use crate::ports::Clock;
-use crate::status::document::{TenantList, TenantProblem, TenantsStatus};
 use crate::status::problems::ProblemKind;
 use crate::status::snapshot::{Origin, Snapshot};
 use crate::status::stats::StatsReader;
+use crate::status::tenant_summary::{TenantList, TenantProblem, TenantsStatus};
 use crate::telemetry::shared_status::{
     DatabasePhase, LiveDatabaseStatus, LiveStatus, LiveTenants, LiveWebhookStatus, ParkedAggregate,
     SharedDatabaseStatus, TenantCounts,

@@ -5,9 +5,10 @@ use std::path::Path;
 use super::TenantTable;
 use super::entry::{Entry, Reading};
 use crate::control::socket;
-use crate::status::document::{Status, TenantProblem, TenantState};
+use crate::status::document::Status;
 use crate::status::problems::ProblemLevel;
 use crate::status::snapshot::{Origin, Scope, Snapshot};
+use crate::status::tenant_summary::{TenantProblem, TenantState};
 use crate::telemetry::shared_status::{
     DaemonState, LiveStatus, LiveWebhookStatus, ParkedAggregate, SharedDatabaseStatus, WebhookState,
 };

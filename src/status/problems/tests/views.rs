@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::status::document::{Status, TenantsStatus};
-use crate::status::problems::{Diagnosed, Gauge, ProblemKind, ProblemLevel, gauges, merge};
+use crate::status::document::{Diagnosed, Status};
+use crate::status::problems::{Gauge, ProblemKind, ProblemLevel, gauges, merge};
 use crate::status::snapshot::{Origin, Scope, Snapshot};
+use crate::status::tenant_summary::TenantsStatus;
 use crate::status::tenants::TenantTable;
 use crate::telemetry::heartbeat::LoopStatus;
 use crate::telemetry::shared_status::{

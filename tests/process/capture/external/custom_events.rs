@@ -62,7 +62,7 @@ fn invalid_row_is_a_problem_in_every_view_until_it_is_corrected() {
     shop.await_problem("emit_rejected", true);
     DoctorReport::run(&shop.node).assert_finding(
         "custom events",
-        "warn",
+        "fail",
         "row 1 (cart/1): data is not JSON",
         "correct",
     );

@@ -1,11 +1,11 @@
-//! The tenants in the status document.
+//! The rows of the list of tenants, and their totals. A snapshot of all tenants and its document both contain them.
 
 use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::PauseEnd;
+use super::pause_end::PauseEnd;
 use crate::status::problems::ProblemKind;
 use crate::telemetry::shared_status::{LiveTenants, TenantCounts};
 use outboxd_admin::reports::statistics::{OutboxCounts, WebhookBacklog};
