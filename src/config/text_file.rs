@@ -25,7 +25,7 @@ pub(crate) enum ReadError {
 /// The decoded contents of a file. Deliberately not `Debug`, so that they cannot be logged.
 #[derive(Default, PartialEq, Eq)]
 pub(crate) struct TextFile {
-    /// U+FFFD stands for bytes that could not be decoded.
+    /// U+FFFD replaces the bytes that could not be decoded.
     text: String,
     is_malformed: bool,
 }

@@ -68,8 +68,13 @@ impl fmt::Display for VersionMismatch {
 impl VersionMismatch {
     /// Returns what the user can do. It names the daemon's unit, if there is one.
     pub(crate) fn fix(&self) -> String {
-        let restart = Supervision::of(Some(self.daemon.pid)).instruction("restart");
-        format!("if you have just installed this version, {restart}; otherwise use the daemon's executable")
+        let supervision = Supervision::of(Some(self.daemon.pid));
+        let mut upgrade = supervision.instruction("restart");
+        if supervision.has_unit() {
+            // A restart alone would start the old copy again.
+            upgrade.push_str(", or this executable's `service install` if the service has its own copy");
+        }
+        format!("if you have just installed this version, {upgrade}; otherwise use the daemon's executable")
     }
 }
 

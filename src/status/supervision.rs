@@ -16,6 +16,10 @@ impl Supervision {
         Self { unit: pid.and_then(platform::service_of).map(|name| shell::quote(&name)) }
     }
 
+    pub(crate) fn has_unit(&self) -> bool {
+        self.unit.is_some()
+    }
+
     /// Returns an instruction. `action` is a subcommand of `systemctl`, such as `stop`.
     pub(crate) fn instruction(&self, action: &str) -> String {
         match &self.unit {
