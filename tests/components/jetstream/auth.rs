@@ -349,7 +349,7 @@ fn new_configuration_connects_before_it_takes_over() {
     let other = TestServer::with_config(USER);
     let mut settings = site.settings();
     settings.nats.token_file = Some(site.write_file("token", "s3cr3t-token"));
-    let mut fixture = TestBroker::connected(settings.clone());
+    let mut fixture = TestBroker::connected_to_existing_stream(settings.clone());
     assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
     let before = fixture.state();
     let mut wrong = other.settings();

@@ -75,6 +75,13 @@ impl TestBroker {
         fixture
     }
 
+    /// Connects to a stream that an earlier broker has created. The response to `STREAM.CREATE` names no leader, so the
+    /// state of the broker that creates a stream changes at its next stream check.
+    pub(crate) fn connected_to_existing_stream(settings: PublishSettings) -> Self {
+        drop(Self::connected(settings.clone()));
+        Self::connected(settings)
+    }
+
     pub(crate) fn state(&self) -> ConnectionState {
         self.broker.connection_state().borrow().clone()
     }

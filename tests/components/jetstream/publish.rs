@@ -195,7 +195,7 @@ fn message_whose_headers_exceed_the_stream_size_fails_alone() {
 #[test]
 fn message_above_the_file_store_limit_fails_alone() {
     let site = TestServer::with_config("max_payload: 64MB");
-    let mut fixture = TestBroker::connected(site.settings());
+    let mut fixture = TestBroker::connected_to_existing_stream(site.settings());
     let link = fixture.state();
     let large = message("a", "large", &"x".repeat(32 << 20));
     for index in 0..3 {
@@ -207,8 +207,8 @@ fn message_above_the_file_store_limit_fails_alone() {
     let result = fixture.send(3, large);
     let (class, code, detail) = rejection(&result);
     assert!((class, code) == (ErrorClass::Event, 10_077) && detail.contains("32 MiB"), "{result:?}");
-    assert_eq!(fixture.send(4, message("a", "1", "{}")), stored(1));
     assert_eq!(fixture.state(), link, "there was no outage");
+    assert_eq!(fixture.send(4, message("a", "1", "{}")), stored(1));
 }
 
 #[test]
