@@ -82,6 +82,8 @@ pub(super) struct Operator {
     nats: NatsServer,
     /// The name and value of the environment variable that locates the database.
     location_var: (&'static str, PathBuf),
+    /// Whether `doctor` must report a failure.
+    doctor_fails: bool,
     dir: Workdir,
 }
 
@@ -90,7 +92,7 @@ impl Operator {
         let dir = Workdir::new("docs").expect("a working directory");
         let nats = NatsServer::start(&dir.path().join("nats")).expect("a nats-server");
         let location_var = ("OUTBOXD_CONFIG", dir.path().join("home/config.toml"));
-        let operator = Self { daemons: Vec::new(), nats, location_var, dir };
+        let operator = Self { daemons: Vec::new(), nats, location_var, doctor_fails: false, dir };
         std::fs::create_dir(operator.home()).expect("the home directory");
         operator.install_stub("outboxd", &format!("exec '{}' \"$@\"", executable().display()));
         operator.install_stub("sudo", "exec \"$@\"");
@@ -218,7 +220,7 @@ impl Operator {
 
     /// Runs a command line to its end, and returns its standard output.
     ///
-    /// The exit code must be 0, or 3 because `doctor` may warn about this machine's disk.
+    /// Unless `doctor` must fail, the exit code must be 0, or 3 because `doctor` may warn about this machine's disk.
     fn execute(&mut self, command: &str) -> String {
         match command.strip_prefix("systemctl ").map(|rest| rest.split(' ').next().unwrap_or_default()) {
             Some("start") => self.spawn_daemon("outboxd run"),
@@ -234,7 +236,10 @@ impl Operator {
                 let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
                 let out = text(&output.stdout);
                 let err = text(&output.stderr);
-                assert!(matches!(output.status.code(), Some(0 | 3)), "{command}: {}\n{out}{err}", output.status);
+                let must_fail = self.doctor_fails && command.ends_with("outboxd doctor");
+                let codes: &[i32] = if must_fail { &[1] } else { &[0, 3] };
+                let is_expected = output.status.code().is_some_and(|code| codes.contains(&code));
+                assert!(is_expected, "{command}: {}\n{out}{err}", output.status);
                 return out;
             }
         }
@@ -432,7 +437,9 @@ fn tenants_page_publishes_under_the_name_of_the_tenant() {
 fn troubleshooting_commands_clear_failed_events_and_dead_letters() {
     let mut operator = Operator::with_failures();
     operator.run("outboxd run");
+    operator.doctor_fails = true;
     operator.run_page("docs/troubleshooting.md");
+    operator.doctor_fails = false;
     let status: serde_json::Value = serde_json::from_str(&operator.run("outboxd status --json")).expect("JSON");
     assert_eq!((&status["outbox"]["failed"], &status["inbox"]["dead"]), (&0.into(), &0.into()), "{status}");
     let audit = operator.run("outboxd audit --json");
