@@ -105,6 +105,14 @@ impl FileReader<'_> {
 
     /// Reads a single database, on which no maintenance may be running.
     pub(crate) fn read(self, published: Published) -> FileStatus {
+        let path = self.config.database.path.as_path();
+        let mut status = self.read_one_of_many(published);
+        status.stats.orphaned_wals = orphaned_wals::list(path, status.stats.application.as_deref());
+        status
+    }
+
+    /// Reads a tenant's file, but does not list its directory. [`of_tenants`](Self::of_tenants) lists it once for all.
+    pub(crate) fn read_one_of_many(self, published: Published) -> FileStatus {
         let config = self.config;
         let path = config.database.path.as_path();
         let mut status = self.without_statistics(Basis::Database);
@@ -115,7 +123,6 @@ impl FileReader<'_> {
         } else if let Err(error) = direct::read(path, |conn| status.read_database(conn, config, published)) {
             status.basis = Basis::Failed(error);
         }
-        status.stats.orphaned_wals = orphaned_wals::list(path, status.stats.application.as_deref());
         status
     }
 

@@ -4,16 +4,18 @@ use std::os::unix::fs::PermissionsExt;
 
 use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
+use outboxd_lab::tenants::FLAT;
 
-use crate::support::{World, execute, query_i64, run};
+use crate::support::{World, create_tenants, execute, query_i64, run};
 
-/// Runs a command that must succeed, and returns its trace.
+/// Runs a command that must succeed, and returns its trace. `doctor` may warn.
 fn strace(node: &Node, options: &[&str], arguments: &[&str]) -> String {
     let inner = node.command(arguments);
     let mut strace = isolated_command("strace");
     strace.current_dir(node.dir()).args(["-f", "-o", "trace"]).args(options);
     let output = strace.arg(inner.get_program()).args(inner.get_args()).output().expect("strace is installed");
-    assert!(output.status.success(), "{arguments:?}: {output:?}");
+    let has_warned = arguments == ["doctor"] && output.status.code() == Some(3);
+    assert!(output.status.success() || has_warned, "{arguments:?}: {output:?}");
     std::fs::read_to_string(node.dir().join("trace")).expect("a trace")
 }
 
@@ -31,6 +33,22 @@ fn backfill_all_opens_no_connection_per_table() {
     };
     let few = opens(2);
     let many = opens(8);
+    assert!(few > 0 && many == few, "{few} and {many}");
+}
+
+/// The directory has an entry for each tenant, so one listing per tenant would take quadratic time.
+#[test]
+fn doctor_lists_no_directory_per_tenant() {
+    let world = World::new();
+    let listings = |count: usize| {
+        let mut node = world.node(&format!("saas{count}"));
+        create_tenants(&mut node, FLAT, &[]).create_many(count).expect("created");
+        run(&node, "db init");
+        let trace = strace(&node, &["-e", "trace=/^open"], &["doctor"]);
+        trace.lines().filter(|call| call.contains("tenants\"") && call.contains("O_DIRECTORY")).count()
+    };
+    let few = listings(2);
+    let many = listings(8);
     assert!(few > 0 && many == few, "{few} and {many}");
 }
 

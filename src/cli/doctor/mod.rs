@@ -85,10 +85,6 @@ fn during_maintenance(context: &Context, maintenance: &StoreError) -> Vec<Findin
     found
 }
 
-fn read_file(context: &Context) -> FileStatus {
-    status::file_reader(context, Silence::default()).read(Published::Skip)
-}
-
 /// Diagnoses a file that has no daemon. Only the other tenants' files can tell how a tenant compares with them.
 fn diagnose_file(file: &FileStatus, context: &Context, configured: &Context) -> Diagnosed {
     if let Some(name) = &context.config().tenant
@@ -128,7 +124,7 @@ fn run_checks(
     found.extend(loaded.as_ref().map(|loaded| permissions::check_secrets(loaded, &writer)));
     let (database_findings, diagnostics) = database::check(context, &neighbours);
     found.extend(database_findings);
-    let file = read_file(context);
+    let file = status::file_reader(context, Silence::default()).read(Published::Skip);
     let change_log = file.change_log.as_ref().map(change_log::check);
     found.extend(change_log.iter().flat_map(|reading| reading.findings.clone()));
     found.extend(captures::check(context.database(), daemon::status(&daemon)));

@@ -18,7 +18,7 @@ use crate::config::LoadedConfig;
 use crate::limits::{PROCESS_DESCRIPTORS, TENANT_DESCRIPTORS};
 use crate::platform::{self, Credentials};
 use crate::status::document::Diagnosed;
-use crate::status::files::Silence;
+use crate::status::files::{Published, Silence};
 use crate::status::problems::{self, Diagnosis};
 use crate::telemetry::humanize::count;
 use outboxd_admin::maintenance::check::{Finding, Level};
@@ -144,7 +144,8 @@ fn check_file(context: &Context, writer: &Credentials) -> FileReport {
     let (of_database, diagnostics) = database::check(context, &[]);
     findings.extend(of_database.into_iter().filter(|finding| finding.check != database::DISK));
     findings.extend(captures::check(path, None));
-    let Diagnosed { status, mut problems } = Diagnosed::new(&super::read_file(context).snapshot());
+    let file = status::file_reader(context, Silence::default()).read_one_of_many(Published::Skip);
+    let Diagnosed { status, mut problems } = Diagnosed::new(&file.snapshot());
     findings.extend(diagnostics.iter().flat_map(|_| daemon::describe_events(&status)));
     problems.retain(|problem| problem.kind.policy().tenant.is_some());
     problems::merge(&mut findings, problems.clone());
