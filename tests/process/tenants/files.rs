@@ -168,6 +168,16 @@ fn idle_file_is_complete_without_its_wal() {
 }
 
 #[test]
+fn wal_is_emptied_although_it_was_checkpointed_before_the_file_became_idle() {
+    let mut saas = Saas::start(&["a"]);
+    saas.await_closed(1);
+    let application = saas.open("a");
+    application.execute_batch("CREATE TABLE uncaptured (a); PRAGMA wal_checkpoint(PASSIVE)").expect("commit");
+    await_empty_wal(&saas.tenants.path("a"));
+    saas.emit("a");
+}
+
+#[test]
 fn wal_is_left_to_an_attached_replicator_if_checkpoints_are_off() {
     let mut saas = Saas::prepare(&["a"], |node| _ = node.set("database.checkpoint", "off"));
     let replicator = saas.open("a");

@@ -110,9 +110,9 @@ impl Inspector<'_> {
         file.may_checkpoint = (checkpoints || empties_abandoned_wal) && is_ours_to_empty;
         let Ok(Findings { inspection: Inspection::Ready(state), .. }) = &mut findings else { return findings };
 
-        let has_idle_wal = is_idle && state.locked_by.is_none() && has_frames(file.connection().claim.path());
+        let has_shared_wal = checkpoints && state.is_shared && has_frames(file.connection().claim.path());
         // Emptying the WAL is a write, which causes another inspection.
-        let has_emptied_wal = checkpoints && state.is_shared && has_idle_wal && file.empty_wal();
+        let has_emptied_wal = has_shared_wal && is_idle && state.locked_by.is_none() && file.empty_wal();
         let is_about_to_open = self.is_opened_if_due() && state.has_due_events();
         let wal_state = if file.can_start_store && (is_about_to_open || has_emptied_wal) {
             held.insert(file).connection().claim.wal_state()
@@ -120,7 +120,9 @@ impl Inspector<'_> {
             file.close()
         };
         let may_empty = checkpoints || empties_abandoned_wal && !state.is_shared;
-        state.needs_checkpoint = may_empty && wal_state == WalState::NeedsCheckpoint;
+        // Even a WAL that is already checkpointed must be emptied once the file is idle.
+        let awaits_idleness = has_shared_wal && !is_idle;
+        state.needs_checkpoint = awaits_idleness || may_empty && wal_state == WalState::NeedsCheckpoint;
         findings
     }
 }
