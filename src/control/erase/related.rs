@@ -165,7 +165,7 @@ async fn search_streams(
         let search = MessageSearch {
             stream: stream.clone(),
             source: subjects.source.clone(),
-            filters: publications.filters(&Aggregates::new(), subjects),
+            filters: publications.filters_for_types(&references.aggregate_types(), subjects),
             ..MessageSearch::default()
         };
         found.merge(streams.find_related(search, references.clone()).await?);

@@ -250,23 +250,52 @@ impl Publications {
     ///
     /// `rule` is the configured one, which the database may not have recorded yet. Without aggregates, they match all.
     pub fn filters(&self, aggregates: &Aggregates, rule: &SubjectRule) -> BTreeSet<String> {
+        let names = if aggregates.is_empty() || aggregates.len() > MAX_FILTERED {
+            vec![("", "")]
+        } else {
+            aggregates.iter().map(|it| ("", &*it.id)).collect()
+        };
+        self.filters_for(&names, rule)
+    }
+
+    /// Like [`Self::filters`], for all aggregates of some types.
+    pub fn filters_for_types(&self, types: &BTreeSet<&str>, rule: &SubjectRule) -> BTreeSet<String> {
+        self.filters_for(&Vec::from_iter(types.iter().map(|kind| (*kind, ""))), rule)
+    }
+
+    /// Takes the type and the ID of aggregates. Either is empty to match any.
+    fn filters_for(&self, names: &[(&str, &str)], rule: &SubjectRule) -> BTreeSet<String> {
         // The oldest templates may have been forgotten.
         if self.templates.len() >= limits::SUBJECT_TEMPLATES {
             return BTreeSet::from([">".to_owned()]);
         }
-        let ids = if aggregates.is_empty() || aggregates.len() > MAX_FILTERED {
-            vec![""]
-        } else {
-            aggregates.iter().map(|it| &*it.id).collect()
-        };
         let mut filters = BTreeSet::new();
         for template in self.templates.iter().chain([&rule.template]) {
             for source in self.sources.iter().chain([&rule.source]) {
-                filters.extend(ids.iter().map(|id| template.filter_for_id(source, id)));
+                filters.extend(names.iter().map(|(kind, id)| template.filter_for(source, kind, id)));
             }
         }
         // No message has such a subject, and the server would close the connection over a long one.
         filters.retain(|filter| filter.len() <= limits::SUBJECT_BYTES);
         filters
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn search_for_types_narrows_each_template_only_at_its_aggregate_type() {
+        let parse = |text| SubjectTemplate::parse(text).unwrap();
+        let rule =
+            SubjectRule { template: parse("new.{aggregate_type}.{aggregate_id}.{event}"), source: "shop".into() };
+        let types = BTreeSet::from(["orders", "a.b"]);
+        let mut known = Publications::default();
+        known.templates.extend(["old.{event_type}.{aggregate_type}", "flat.{aggregate_id}"].map(parse));
+        let filters = Vec::from_iter(known.filters_for_types(&types, &rule));
+        assert_eq!(filters, ["flat.*", "new.a%2Eb.*.>", "new.orders.*.>", "old.>"]);
+        known.templates.resize(limits::SUBJECT_TEMPLATES, parse("other"));
+        assert_eq!(Vec::from_iter(known.filters_for_types(&types, &rule)), [">"]);
     }
 }

@@ -216,6 +216,11 @@ impl References {
         self.references.iter().map(|reference| reference.table.clone()).collect()
     }
 
+    /// Returns the aggregate types whose events can refer to the rows.
+    pub fn aggregate_types(&self) -> BTreeSet<&str> {
+        self.references.iter().map(|reference| reference.aggregate_type.as_str()).collect()
+    }
+
     /// Returns whether events of this aggregate type can refer to the rows.
     pub fn concerns(&self, aggregate_type: &str) -> bool {
         self.references.iter().any(|reference| reference.aggregate_type == aggregate_type)
@@ -257,7 +262,7 @@ impl References {
             "SELECT aggregate_type, aggregate_id, payload_json FROM outbox_events WHERE aggregate_type = ?1";
         let mut found = RelatedRows::default();
         let mut statement = conn.prepare(SQL).step(FIND)?;
-        for aggregate_type in BTreeSet::from_iter(self.references.iter().map(|reference| &reference.aggregate_type)) {
+        for aggregate_type in self.aggregate_types() {
             let mut events = statement.query([aggregate_type]).step(FIND)?;
             while let Some(event) = events.next().step(FIND)? {
                 self.examine(&rows::key(event, 0).step(FIND)?, &text(event, 2).step(FIND)?, &mut found);

@@ -178,13 +178,13 @@ impl SubjectTemplate {
 
     /// Returns the narrowest filter that matches every subject of the database with this `source`.
     pub fn filter(&self, source: &str) -> String {
-        self.filter_for_id(source, "")
+        self.filter_for(source, "", "")
     }
 
-    /// Like [`Self::filter`], for the aggregates with this ID, with a wildcard for their type.
-    pub fn filter_for_id(&self, source: &str, aggregate_id: &str) -> String {
+    /// Like [`Self::filter`], for the aggregates with this type and this ID. Either is empty to match any.
+    pub fn filter_for(&self, source: &str, aggregate_type: &str, aggregate_id: &str) -> String {
         let mut tokens = Vec::new();
-        for token in self.tokens(source, aggregate_id) {
+        for token in self.tokens(source, aggregate_type, aggregate_id) {
             if token.is_many {
                 tokens.push(">".to_owned());
                 break;
@@ -194,18 +194,20 @@ impl SubjectTemplate {
         tokens.join(".")
     }
 
-    /// Returns what is known about each token. `source` and `aggregate_id` are empty if they are unknown.
-    fn tokens(&self, source: &str, aggregate_id: &str) -> impl Iterator<Item = Token> {
-        let mut source_token = String::new();
-        let mut id_token = String::new();
-        encode_token(source, &mut source_token);
-        encode_token(aggregate_id, &mut id_token);
+    /// Returns what is known about each token. An argument is empty if it is unknown.
+    fn tokens(&self, source: &str, aggregate_type: &str, aggregate_id: &str) -> impl Iterator<Item = Token> {
+        let [source_token, type_token, id_token] = [source, aggregate_type, aggregate_id].map(|text| {
+            let mut token = String::new();
+            encode_token(text, &mut token);
+            token
+        });
         self.parts.split(|part| matches!(part, Part::Literal(text) if text == ".")).map(move |parts| Token {
             text: parts
                 .iter()
                 .map(|part| match part {
                     Part::Literal(text) | Part::TenantName(text) => Some(text.as_str()),
                     Part::Field(Placeholder::Source) if !source.is_empty() => Some(source_token.as_str()),
+                    Part::Field(Placeholder::AggregateType) if !aggregate_type.is_empty() => Some(type_token.as_str()),
                     Part::Field(Placeholder::AggregateId) if !aggregate_id.is_empty() => Some(id_token.as_str()),
                     Part::Field(_) => None,
                 })
@@ -252,7 +254,7 @@ impl SubjectTemplate {
         let start: MatchStates = (0..filters.len()).map(|i| (i, 0)).collect();
         // Holds one set of filter states for each way in which the tokens so far can expand.
         let mut reached = BTreeSet::from([start]);
-        for Token { text, is_many } in self.tokens(source, "") {
+        for Token { text, is_many } in self.tokens(source, "", "") {
             let mut open: Vec<MatchStates> =
                 reached.iter().map(|states| step(states, text.as_deref(), &filters)).collect();
             reached.clear();
