@@ -139,7 +139,8 @@ pub(super) fn dispatch(load: LoadOptions, command: CopyCommand) -> Result<Exit, 
             require_two_files(&files.source, context.database(), &options)?;
             let init = suggest!(CopyInit, files.source.display(), context.database().display());
             let receiver = source::open(context.database(), &format!("create the copy with `{init}`"))?;
-            let comparer = compare::Comparer { receiver: &receiver, options: &options, advice: &advice };
+            let comparer =
+                compare::Comparer { receiver: &receiver, options: &options, advice: &advice, is_json: json.json };
             match (&sources.pattern, source_name) {
                 (None, name) => json.print(&compare::compare(&sources, &context, &comparer, name)?),
                 (Some(_), None) => json.print(&tenants::compare(&sources, &context, &comparer)?),

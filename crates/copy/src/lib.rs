@@ -33,7 +33,7 @@ mod source;
 
 use rusqlite::Connection;
 
-pub use backlog::CopyBacklog;
+pub use backlog::{BacklogSnapshot, CopyBacklog};
 pub use compare::{DifferenceKind, RowDifference, TableComparison, ValueDifference};
 pub use ddl::TableDdl;
 pub use differences::SchemaDifference;

@@ -15,8 +15,8 @@ use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::count;
 use outboxd_copy::handler::status::CopyStatus;
 use outboxd_copy::{
-    CopyBacklog, CopyOptions, CopyPlan, DifferenceKind, Omission, RowDifference, TableComparison, TableDifference,
-    ValueDifference,
+    BacklogSnapshot, CopyBacklog, CopyOptions, CopyPlan, DifferenceKind, Omission, RowDifference, TableComparison,
+    TableDifference, ValueDifference,
 };
 use outboxd_store::suggest;
 
@@ -53,6 +53,8 @@ pub(super) struct Comparer<'a> {
     pub(super) receiver: &'a Connection,
     pub(super) options: &'a CopyOptions,
     pub(super) advice: &'a Advice,
+    /// JSON has the whole backlog even if the tables are equal.
+    pub(super) is_json: bool,
 }
 
 impl Comparer<'_> {
@@ -64,13 +66,13 @@ impl Comparer<'_> {
         name: &str,
         on_table: impl Fn(&str),
     ) -> Result<CompareReport, CliError> {
-        let Self { receiver, options, advice } = *self;
+        let Self { receiver, options, advice, is_json } = *self;
         let (plan, mut not_compared) = source.tables().read(|tables| {
             let mut narrowed = plan.clone();
             let omissions = narrowed.narrow((tables, &source.outbox), receiver, options)?;
             Ok((narrowed, omissions))
         })?;
-        let before = CopyBacklog::read(&source.outbox, receiver)?;
+        let before = BacklogSnapshot::read(&source.outbox, receiver)?;
         let mut tables = Vec::new();
         for table in &plan.tables {
             on_table(&table.target);
@@ -84,11 +86,11 @@ impl Comparer<'_> {
         }
         differences.extend(plan.other_sources(&source.identity.source, receiver)?);
         // An event that has arrived during the comparison can still explain a difference.
-        let backlog = if equal || before == CopyBacklog::default() {
-            CopyBacklog::read(&source.outbox, receiver)?
-        } else {
-            before
-        };
+        let mut backlog = if equal { CopyBacklog::default() } else { before.complete(&source.outbox)? };
+        if backlog == CopyBacklog::default() {
+            let after = BacklogSnapshot::read(&source.outbox, receiver)?;
+            backlog = if equal && !is_json { after.outside_stream } else { after.complete(&source.outbox)? };
+        }
         let source_name = plan.tables.iter().any(|table| table.source_column.is_some()).then(|| name.to_owned());
         let has_diverged =
             !equal && CopyStatus::read(receiver, context::now())?.is_some_and(|copy| copy.has_diverged());

@@ -210,6 +210,7 @@ impl Receiver {
         let numbered = messages.iter().zip(seq + 1..);
         let batch = InboundBatch {
             backlog: Default::default(),
+            listed_by: None,
             stream: "EVENTS".into(),
             stream_created: "t".into(),
             previous_seq: self.seq,
