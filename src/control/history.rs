@@ -209,6 +209,7 @@ impl CounterSnapshot {
 pub(crate) async fn run(services: Services, store: CurrentStore) {
     let mut last = CounterSnapshot::read(&services);
     let mut last_cost = Duration::ZERO;
+    let cache = Arc::new(Mutex::new(statistics::CountsCache::default()));
     loop {
         let started = Instant::now();
         let at = services.clock.now();
@@ -216,7 +217,8 @@ pub(crate) async fn run(services: Services, store: CurrentStore) {
             if services.tenants.is_some() {
                 return Ok((services.database.stats)().await?.counts);
             }
-            store.get()?.read_for_monitoring(move |conn| statistics::counts(conn, at)).await
+            let cache = Arc::clone(&cache);
+            store.get()?.read_for_monitoring(move |conn| cache.lock().counts(conn, at)).await
         };
         let counts = counts.await.ok();
         let outbox = counts.as_ref().map(|counts| counts.outbox);

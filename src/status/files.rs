@@ -150,7 +150,8 @@ impl FileStatus {
         self.change_log = ChangeLog::read(conn).unwrap_or_default();
         self.database.capture_log = self.change_log.as_ref().and_then(ChangeLog::status);
         let count = || if published == Published::Count { statistics::count_published(conn) } else { Ok(0) };
-        self.stats = DatabaseStats::read(conn, &config.database.path, self.now, count)?;
+        self.stats =
+            DatabaseStats::read(conn, &config.database.path, self.now, &mut statistics::CountsCache::default(), count)?;
         // The end of the maintenance repairs the captures, and the next daemon updates those that it may.
         if !self.database.is_maintenance_unfinished {
             self.database.captures = health::check(conn, config.capture.restore).unwrap_or_default();

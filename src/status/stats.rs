@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::database::current_store::CurrentStore;
 use crate::ports::Clock;
-use outboxd_admin::reports::statistics::{self, DatabaseStats};
+use outboxd_admin::reports::statistics::{self, CountsCache, DatabaseStats};
 use outboxd_store::sqlite::error::Result;
 
 /// Reads the database statistics on a read connection.
@@ -31,15 +31,19 @@ const CACHE_COST_FACTOR: u32 = 100;
 /// Returns a reader that uses the daemon's monitoring connections. `source` is the source name in effect.
 pub(crate) fn reader(store: CurrentStore, source: String, clock: Arc<dyn Clock>) -> StatsReader {
     let cache = Arc::new(CachedCount::default());
+    let counts = Arc::new(Mutex::new(CountsCache::default()));
     Arc::new(move || {
         let store = store.clone();
         let cache = cache.clone();
+        let counts = counts.clone();
         let source = source.clone();
         let now = clock.now();
         Box::pin(async move {
             let store = store.get()?;
             let path = store.path().to_path_buf();
-            let read = move |conn: &_| DatabaseStats::read(conn, &path, now, || count_published(conn, &cache));
+            let read = move |conn: &_| {
+                DatabaseStats::read(conn, &path, now, &mut counts.lock(), || count_published(conn, &cache))
+            };
             let mut stats = store.read_for_monitoring(read).await?;
             stats.counts.source = source;
             Ok(stats)

@@ -5,13 +5,15 @@
 
 mod application_file;
 mod captures;
+mod dead_letters;
 mod disks;
+mod oldest_due;
 mod retries;
 mod tables;
 mod unreadable;
 mod webhooks;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::path::Path;
 
 use rusqlite::{Connection, Row};
@@ -20,16 +22,15 @@ use serde::{Deserialize, Serialize};
 
 pub use application_file::ApplicationFile;
 pub use captures::{CaptureStats, UnsentRows, WithheldTable};
+use dead_letters::DeadLetterCounts;
 pub use disks::Disk;
+use oldest_due::DueSearch;
 use outboxd_copy::handler::status::CopyStatus;
 use outboxd_event::Millis;
 use outboxd_inbox::commands::browse::{self as waiting, WaitingTotals};
-use outboxd_inbox::store::messages;
 use outboxd_inbox::store::replay::{self, ReplayStatus};
 use outboxd_inbox::store::skipped::{self, SkippedCounts};
 use outboxd_relay::webhook;
-use outboxd_store::outbox::commit_times::age_columns;
-use outboxd_store::outbox::rows::{integer, key, timestamp};
 use outboxd_store::outbox::version_order::precedes;
 use outboxd_store::outbox::{lease, pause};
 use outboxd_store::schema::{meta, repair};
@@ -148,11 +149,17 @@ pub struct DurableCounts {
 impl DatabaseStats {
     /// Reads all statistics. `published` supplies the number of published rows, from [`count_published`] or from a
     /// cache.
-    pub fn read(conn: &Connection, path: &Path, now: Millis, published: impl FnOnce() -> Result<u64>) -> Result<Self> {
+    pub fn read(
+        conn: &Connection,
+        path: &Path,
+        now: Millis,
+        cache: &mut CountsCache,
+        published: impl FnOnce() -> Result<u64>,
+    ) -> Result<Self> {
         let missing = missing_objects(conn)?;
         let explain = |error| explain_missing(error, &missing);
         let published = published().map_err(explain)?;
-        let counts = counts(conn, now).map_err(explain)?;
+        let counts = cache.counts(conn, now).map_err(explain)?;
         // The other statistics are still useful if a migration tool has dropped the table of captures.
         let captures = CaptureStats::read(conn).unwrap_or_default();
         let application = captures.external.as_ref().map(|external| Path::new(&external.database));
@@ -202,18 +209,32 @@ const COUNT: &str = "count the events";
 
 /// Returns the counts for `status`. Scans the partial indexes of pending and failed rows, not the table.
 pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
-    let tx = conn.unchecked_transaction().step(COUNT)?;
-    let mut counts = read_counts(&tx, now)?;
-    if !counts.is_summarizing {
-        counts.retries = Retries::of_stream(&tx, now).step(COUNT)?;
-    }
-    Ok(counts)
+    CountsCache::default().counts(conn, now)
 }
 
-fn read_counts(tx: &Connection, now: Millis) -> Result<Counts> {
+/// What a repeated reading of one database's counts need not read again.
+#[derive(Debug, Default)]
+pub struct CountsCache {
+    due: DueSearch,
+    letters: DeadLetterCounts,
+}
+
+impl CountsCache {
+    /// Like [`counts`].
+    pub fn counts(&mut self, conn: &Connection, now: Millis) -> Result<Counts> {
+        let tx = conn.unchecked_transaction().step(COUNT)?;
+        let mut counts = read_counts(&tx, now, self)?;
+        if !counts.is_summarizing {
+            counts.retries = Retries::of_stream(&tx, now).step(COUNT)?;
+        }
+        Ok(counts)
+    }
+}
+
+fn read_counts(tx: &Connection, now: Millis, cache: &mut CountsCache) -> Result<Counts> {
     const STORED: &str = "SELECT count(*) FROM inbox_events WHERE state = 'stored'";
-    let letters = dead_letters(tx).step(COUNT)?;
-    let mut durables = durables(tx, &letters).step(COUNT)?;
+    let letters = cache.letters.by_durable(tx, now).step(COUNT)?;
+    let mut durables = durables(tx, letters).step(COUNT)?;
     let replays = replay::list(tx)?;
     for durable in &mut durables {
         durable.inbox.skipped = skipped::read(tx, &durable.durable)?;
@@ -227,7 +248,7 @@ fn read_counts(tx: &Connection, now: Millis) -> Result<Counts> {
         let configured = webhooks.iter().filter(|webhook| webhook.is_configured);
         configured.map(|webhook| webhook.backlog.oldest_pending_age_seconds).fold(0.0, f64::max)
     } else {
-        oldest_due(tx, now).step(COUNT)?.map_or(0.0, |since| (now - since) as f64 / 1_000.0)
+        cache.due.oldest(tx, now)?.map_or(0.0, |since| (now - since) as f64 / 1_000.0)
     };
     Ok(Counts {
         source: meta::SOURCE.get(tx)?.unwrap_or_default(),
@@ -274,17 +295,6 @@ fn count(conn: &Connection, sql: &str) -> rusqlite::Result<u64> {
 
 fn unsigned(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
     row.get::<_, i64>(column).map(i64::unsigned_abs)
-}
-
-/// Counts dead letters per durable consumer. The CTE is materialized so that SQLite does not sort the payloads.
-fn dead_letters(conn: &Connection) -> rusqlite::Result<HashMap<String, InboxCounts>> {
-    const SQL: &str = "WITH letters AS MATERIALIZED (
-            SELECT durable, headers_json IS ?1 AS is_emptied FROM inbox_events WHERE state = 'dead')
-        SELECT durable, count(*), sum(is_emptied) FROM letters GROUP BY durable";
-    let read = |row: &Row<'_>| {
-        Ok((row.get(0)?, InboxCounts { dead: unsigned(row, 1)?, emptied: unsigned(row, 2)?, ..InboxCounts::default() }))
-    };
-    conn.prepare_cached(SQL)?.query_map([messages::EMPTIED], read)?.collect()
 }
 
 fn durables(conn: &Connection, letters: &HashMap<String, InboxCounts>) -> rusqlite::Result<Vec<DurableCounts>> {
@@ -362,65 +372,6 @@ pub fn count_published(conn: &Connection) -> Result<u64> {
     let tx = conn.unchecked_transaction().step(STEP)?;
     let count = |sql| count(&tx, sql).step(STEP);
     Ok(count("SELECT count(*) FROM outbox_events")?.saturating_sub(count(PENDING)? + count(FAILED)?))
-}
-
-/// Returns when the oldest due event became due.
-///
-/// Events behind a failed event are skipped, because they wait for an operator. Behind a retrying event, only that
-/// event counts. A single stuck event therefore neither looks like an outage nor hides one.
-///
-/// Rows are inserted roughly in time order, so the search ends at the first row that was due on insertion. It may be
-/// preceded by many rows that are not due.
-fn oldest_due(conn: &Connection, now: Millis) -> rusqlite::Result<Option<Millis>> {
-    const UNBLOCKED: &str = concat!(
-        "SELECT ",
-        age_columns!(),
-        ", attempt_count, aggregate_type, aggregate_id
-        FROM outbox_events AS event INDEXED BY idx_outbox_delivery
-        WHERE status = 'pending' AND NOT EXISTS (SELECT 1 FROM outbox_events AS head INDEXED BY outboxd_failed
-            WHERE head.status = 'failed' AND head.aggregate_type = event.aggregate_type
-            AND head.aggregate_id = event.aggregate_id AND head.holds = 1 AND ",
-        precedes!("head", "event"),
-        ")"
-    );
-    const HEAD: usize = 10_000;
-    let mut retried = HashSet::new();
-    let mut oldest: Option<Millis> = None;
-    let head = format!("{UNBLOCKED} ORDER BY seq LIMIT {HEAD}");
-    let behind = format!("{UNBLOCKED} AND available_at <= created_at ORDER BY seq");
-    for sql in [head, behind] {
-        let mut statement = conn.prepare_cached(&sql)?;
-        let mut rows = statement.query([])?;
-        let mut scanned = 0;
-        while let Some(row) = rows.next()? {
-            scanned += 1;
-            let (since, due_on_insert) = due_since(row)?;
-            if !retried.is_empty() && retried.contains(&key(row, 3)?) {
-                continue;
-            }
-            if !due_on_insert && integer(row, 2)?.is_some_and(|attempts| attempts > 0) {
-                retried.insert(key(row, 3)?);
-            }
-            if since <= now {
-                oldest = Some(oldest.map_or(since, |o| o.min(since)));
-                if due_on_insert {
-                    return Ok(oldest);
-                }
-            }
-        }
-        if oldest.is_some() || scanned < HEAD {
-            break;
-        }
-    }
-    Ok(oldest)
-}
-
-/// Returns the later of the `age_columns`, and whether the row was due on insertion. An invalid time counts as long
-/// past.
-fn due_since(row: &Row<'_>) -> rusqlite::Result<(Millis, bool)> {
-    let committed = timestamp(row, 0)?.unwrap_or(0);
-    let available = timestamp(row, 1)?.unwrap_or(0);
-    Ok((available.max(committed), available <= committed))
 }
 
 /// The sizes of the database's files and of their file system.

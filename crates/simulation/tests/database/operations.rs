@@ -204,6 +204,81 @@ fn many_blocked_events_do_not_hide_a_late_one() {
     assert_eq!(statistics::counts(&db.conn, NOW).unwrap().outbox.oldest_pending_age_seconds, 25.0);
 }
 
+/// Returns the work of a job in hundreds of SQLite's instructions.
+fn work_of(conn: &rusqlite::Connection, job: impl FnOnce()) -> usize {
+    let work = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    let counter = work.clone();
+    let count = move || counter.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == usize::MAX;
+    conn.progress_handler(100, Some(count)).unwrap();
+    job();
+    conn.progress_handler(0, None::<fn() -> bool>).unwrap();
+    work.load(std::sync::atomic::Ordering::Relaxed)
+}
+
+#[test]
+fn blocked_backlog_and_dead_letters_are_read_once() {
+    let db = new_database();
+    db.event("poison", "a", 1, 300);
+    db.run("WITH RECURSIVE n(i) AS (SELECT 2 UNION ALL SELECT i + 1 FROM n WHERE i < 12000)
+        INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
+            payload_json, created_at, available_at)
+        SELECT 'e' || i, 'asset', 'a', i, 'asset.made', 1, '{}', '2020-01-01', '2020-01-01' FROM n");
+    let mut cache = statistics::CountsCache::default();
+    let mut work = || work_of(&db.conn, || drop(cache.counts(&db.conn, NOW).unwrap()));
+    let unblocked = work();
+    db.fail("poison");
+    let [first, second] = [work(), work()];
+    assert!(second < unblocked * 11 / 10 && first > unblocked * 3 / 2, "{unblocked}, {first}, {second}");
+
+    db.run("INSERT INTO inbox_events (subject, payload, state) SELECT 's', '', 'dead' FROM outbox_events");
+    let [first, second] = [work(), work()].map(|work| work - unblocked);
+    assert!(second < first / 3, "{first}, {second}");
+    db.run(
+        "DELETE FROM inbox_events WHERE id = 1; INSERT INTO inbox_events (subject, headers_json, payload, state)
+        VALUES ('s', '{}', '', 'dead')",
+    );
+    let inbox = cache.counts(&db.conn, NOW).unwrap().inbox;
+    assert_eq!((inbox.dead, inbox.emptied), (12_000, 1));
+}
+
+#[test]
+fn resumed_search_finds_the_same_age_as_a_new_one() {
+    let db = new_database();
+    let mut cache = statistics::CountsCache::default();
+    let mut random = 7_u64;
+    let mut below = |limit: i64| {
+        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (random >> 33) as i64 % limit
+    };
+    let mut ages = std::collections::BTreeSet::new();
+    for step in 1..1_500 {
+        let now = NOW + step * 1_000;
+        let later = time::format_stored(now + below(20) * 1_000);
+        let status = if below(4) == 0 { "failed" } else { "pending" };
+        let offset = below(4);
+        let row = format!(
+            "seq = (SELECT seq FROM outbox_events WHERE status = '{status}' ORDER BY seq LIMIT 1 OFFSET {offset})"
+        );
+        let set = |columns: &str| db.run(&format!("UPDATE outbox_events SET {columns} WHERE {row}"));
+        match below(12) {
+            0..=2 => drop(db.event(&format!("e{step}"), ["a", "b", "c"][below(3) as usize], step, -step)),
+            3 => set("status = 'failed', last_error = 'no'"),
+            4 => set("status = 'pending', attempt_count = 0, available_at = created_at"),
+            5 => set(&format!("available_at = '{later}'")),
+            // The relay's own backoff, which no trigger logs.
+            6 => set(&format!("available_at = '{later}', attempt_count = 1, failing_since = 'new'")),
+            7..=9 => set("status = 'published', failing_since = NULL"),
+            10 => db.run(&format!("DELETE FROM outbox_events WHERE {row}")),
+            _ => db.run(&format!("UPDATE outbox_events SET status = 'pending' WHERE seq = {}", below(step) + 1)),
+        }
+        db.run("UPDATE outbox_events SET failing_since = 5 WHERE failing_since = 'new'");
+        let resumed = cache.counts(&db.conn, now).unwrap().outbox;
+        assert_eq!(resumed, statistics::counts(&db.conn, now).unwrap().outbox, "step {step}");
+        ages.insert(resumed.oldest_pending_age_seconds as i64);
+    }
+    assert!(ages.contains(&0) && ages.len() > 20, "{ages:?}");
+}
+
 #[test]
 fn pending_bytes_are_exact_for_a_short_backlog_and_estimated_for_a_long_one() {
     let db = new_database();

@@ -6,7 +6,7 @@ use rusqlite::Connection;
 
 use super::Inspector;
 use crate::types::{FileState, WithStats};
-use outboxd_admin::reports::statistics::{self, DatabaseStats};
+use outboxd_admin::reports::statistics::{self, CountsCache, DatabaseStats};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 
@@ -33,7 +33,7 @@ impl Inspector<'_> {
         if !is_wanted {
             return Ok(None);
         }
-        let read = DatabaseStats::read(conn, self.path, self.now, || count_rows(conn));
+        let read = DatabaseStats::read(conn, self.path, self.now, &mut CountsCache::default(), || count_rows(conn));
         let cost = started.elapsed();
         self.cache.stats_not_before = (cost > SLOW_READ).then(|| started + cost * COST_FACTOR);
         match read {
