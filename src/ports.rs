@@ -222,7 +222,9 @@ pub struct Delivery {
     /// Whether the consumer receives every message of the stream. If so, a gap means that the stream dropped a message.
     pub unfiltered: bool,
     pub backlog: Backlog,
-    /// Empty only to end a replay for which the stream has no further message.
+    /// Set if the group has only the messages that a replay lists, to the start time of that replay.
+    pub listed_by: Option<Millis>,
+    /// Empty only if the stream has no further message for a replay, or none that it lists.
     pub messages: Vec<InboundMessage>,
     pub receipt: DeliveryReceipt,
 }

@@ -209,6 +209,7 @@ impl ConsumerState {
             previous_stored_at,
             unfiltered,
             backlog,
+            listed_by,
             messages,
             receipt,
         } = delivery;
@@ -220,6 +221,7 @@ impl ConsumerState {
             previous_stored_at,
             is_unfiltered: unfiltered,
             backlog,
+            listed_by,
             messages,
         };
         self.step(ConsumerInput::Batch(batch, receipt));

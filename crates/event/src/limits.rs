@@ -103,6 +103,9 @@ pub const INBOX_UNMATCHED_TYPES: usize = 100;
 /// be counted twice.
 pub const REPLAY_PREVIEW_EVENTS: usize = 3_000_000;
 
+/// Maximum number of selected messages that a replay fetches by their sequences. With more, it reads the stream.
+pub const REPLAY_LISTED_MESSAGES: usize = 1_000;
+
 /// Maximum number of replaced or rolled-back streams of which a durable consumer remembers what it has passed.
 pub const INBOX_PASSED_RANGES: usize = 16;
 /// Maximum number of gaps, of messages next to a pause, and of each kind of checkpoint that an inbox remembers of one stream.

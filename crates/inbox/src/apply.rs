@@ -72,6 +72,8 @@ pub struct InboundBatch {
     /// dropped messages.
     pub is_unfiltered: bool,
     pub backlog: Backlog,
+    /// Set if the batch has only [listed](Replay::listed_sequences) messages, to the start time of their replay.
+    pub listed_by: Option<Millis>,
     pub messages: Arc<Vec<InboundMessage>>,
 }
 
@@ -154,7 +156,9 @@ pub fn apply(
     let attempt = Attempt::unless_failed(forced_failure);
     let recorded = position::read_in_stream(tx, &settings.durable, &batch.stream_created)?;
     let mut job = ApplyJob::new(tx, inbox, Arc::clone(&batch.stream), now)?;
-    match job.replay.take().filter(|replay| replay.conflict_with(&settings.durable, &recorded).is_none()) {
+    let replay = job.replay.take().filter(|replay| replay.conflict_with(&settings.durable, &recorded).is_none());
+    continuity::check_listed(&settings.durable, replay.as_ref(), batch)?;
+    match replay {
         Some(replay) => return job.apply_replayed(replay, batch, range, attempt, budget),
         None => inbox.clear_replay_indexes(),
     }

@@ -81,6 +81,7 @@ pub enum ConsumerInput<R> {
 
 /// What the caller must do. A receipt that is dropped instead of acknowledged abandons its batch.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "an effect is performed at once and never stored")]
 pub enum ConsumerEffect<R> {
     /// Runs the job in a write transaction, and replies with [`ConsumerInput::Written`].
     Write(ConsumerJob),

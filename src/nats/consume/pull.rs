@@ -480,6 +480,7 @@ impl<'a> PullSession<'a> {
                 previous_stored_at: std::mem::replace(&mut self.last_stored_at, last_stored_at),
                 unfiltered: ready.covers_stream,
                 backlog: ready.backlog,
+                listed_by: None,
                 messages,
                 receipt,
             });

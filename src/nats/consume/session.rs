@@ -246,6 +246,9 @@ impl SessionSetup<'_> {
         }
         self.history.connection_lost = false;
         self.history.needs_direct_read = false;
+        if self.apply_listed_messages(&start).await? {
+            start = self.record_start().await?;
+        }
         if self.end_exhausted_replay(&start).await? {
             start = self.record_start().await?;
         }
@@ -283,8 +286,8 @@ impl SessionSetup<'_> {
         if !limits.is_empty() {
             tracing::info!(durable = self.settings.inbox.durable, limits, "inbox: the consumer has limits");
         }
-        if let Some(Replay { durable, selection, cursor, end, .. }) = &replay {
-            tracing::info!(durable, %selection, after_seq = cursor, end_seq = end, "inbox: replaying; new events wait");
+        if let Some(replay) = &replay {
+            replay::log_start(replay);
         }
         let covers_stream = stream.is_covered_by(&self.settings.inbox.filter_subjects);
         let is_remote = !stream.is_local(&self.durable.api.client.server_info());

@@ -126,32 +126,13 @@ impl DeliverySink for AckDroppingSink {
         self.inner.resume_replay(obstacle)
     }
 
-    fn deliver(&self, delivery: Delivery) {
+    fn deliver(&self, mut delivery: Delivery) {
         if self.remaining.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_err() {
             return self.inner.deliver(delivery);
         }
         let (sender, receiver) = mpsc::unbounded_channel();
-        let Delivery {
-            stream,
-            stream_created,
-            previous_seq,
-            previous_stored_at,
-            unfiltered,
-            backlog,
-            messages,
-            receipt: original,
-        } = delivery;
-        let receipt = DeliveryReceipt::new(0, sender);
-        self.inner.deliver(Delivery {
-            stream,
-            stream_created,
-            previous_seq,
-            previous_stored_at,
-            unfiltered,
-            backlog,
-            messages,
-            receipt,
-        });
+        let original = std::mem::replace(&mut delivery.receipt, DeliveryReceipt::new(0, sender));
+        self.inner.deliver(delivery);
         self.receivers.lock().unwrap().push(receiver);
         // The session sees the batch as lost, although it is committed.
         drop(original);

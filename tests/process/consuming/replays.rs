@@ -4,6 +4,7 @@ mod months;
 mod requests;
 
 use async_nats::jetstream::stream::{Config, RetentionPolicy};
+use outboxd_lab::link::{Line, Link};
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Response};
 
@@ -118,6 +119,42 @@ fn rebuild_beside_a_busy_stream_runs_each_event_once_and_in_order() {
     node.kill().expect("kill daemon");
     node.start().expect("start daemon");
     await_effects(&node, &[&ids[..end], &ids[..]].concat().join(" "));
+}
+
+#[test]
+fn daemon_fetches_only_the_messages_of_a_rare_aggregate() {
+    const EVENTS: usize = 1_000;
+    const PADDING: usize = 1_000;
+    let world = World::new();
+    let mut node = billing(&world, |_| ());
+    let link = Link::start(world.nats.port(), Line::FAST).expect("start link");
+    set_handler(&mut node, "order.*", RECORD);
+    node.set("nats.urls", vec![link.url()]).start().expect("start daemon");
+    let ids = Vec::from_iter((1..=EVENTS).map(|n| format!("{}{n}", if n % 50 == 1 { "a" } else { "b" })));
+    let message =
+        |id: &String| ("events.order".to_owned(), b"NATS/1.0\r\n\r\n".to_vec(), body(id, PADDING).into_bytes());
+    raw::publish_all(world.nats.port(), ids.iter().map(message));
+    await_position(&node, EVENTS as i64);
+    node.stop(s(20)).expect("stop daemon");
+    execute(&node, "DELETE FROM effects");
+
+    run(&node, "inbox replay --aggregate order/a --again");
+    delete_message(&world, 51);
+    publish(&world, &["a-new"]);
+    let before = link.traffic().down;
+    node.start().expect("start daemon");
+    let selected = Vec::from_iter(ids.iter().map(String::as_str).filter(|id| id.starts_with('a') && *id != "a51"));
+    await_effects(&node, &format!("{} a-new", selected.join(" ")));
+    let downloaded = link.traffic().down - before;
+    assert!(downloaded < (EVENTS * PADDING / 5) as u64, "{downloaded}");
+    await_log(&node, "removed messages before the replay reached them", s(60));
+
+    execute(&node, "DELETE FROM effects");
+    run(&node, "inbox replay --aggregate order/a --again --from 1h");
+    await_log(&node, COMPLETE, s(60));
+    publish(&world, &["b-new"]);
+    await_effects(&node, &format!("{} a-new b-new", selected.join(" ")));
+    assert_eq!(query_i64(&node, "SELECT duplicates + missed FROM outboxd_inbox_position"), 0);
 }
 
 #[test]

@@ -54,6 +54,14 @@ pub(super) fn check_cursor(replay: &Replay, batch: &InboundBatch, start: usize) 
     Ok(())
 }
 
+/// Returns [`StoreError::Conflict`] if the batch has the listed messages of another replay than the `running` one.
+pub(super) fn check_listed(durable: &str, running: Option<&Replay>, batch: &InboundBatch) -> Result<()> {
+    if batch.listed_by.is_some() && batch.listed_by != running.map(|replay| replay.started_at) {
+        return Err(StoreError::Conflict(format!("the replay of the durable consumer {durable} has ended")));
+    }
+    Ok(())
+}
+
 /// Returns the highest sequence that was delivered before the message at index `start`.
 fn previous_seq(batch: &InboundBatch, start: usize) -> u64 {
     batch.messages[..start].iter().map(|message| message.stream_seq).fold(batch.previous_seq, u64::max)

@@ -20,7 +20,7 @@ use outboxd_store::sqlite::error::Result;
 
 impl ApplyJob<'_> {
     /// Applies the messages in `range` up to the end of the replay. The caller submits any later ones again. An empty
-    /// batch says that the stream has no further message.
+    /// batch says that the stream has no further message, or none of the listed ones.
     pub(super) fn apply_replayed(
         mut self,
         mut replay: Replay,
@@ -38,7 +38,8 @@ impl ApplyJob<'_> {
         self.started += began.elapsed();
         let mut dispositions = Vec::with_capacity(range.len());
         if batch.messages.is_empty() {
-            replay.cursor = replay.end;
+            let searched_until = if batch.listed_by.is_some() { replay.expected.until_seq } else { replay.end };
+            replay.cursor = replay.cursor.max(searched_until);
         }
         for message in &batch.messages[range] {
             if message.stream_seq > replay.end {

@@ -7,6 +7,8 @@
 //! - A session starts at the cursor, so later events wait until the replay has ended.
 //! - A batch is refused unless it continues from the cursor. That fences the batches of an earlier session.
 //! - Events that were waiting keep their rows, and [take their turn](super::waiting::unreached) in the stream's order.
+//! - If few messages are selected, the record lists their sequences, and the session fetches only those. Such a batch has
+//!   gaps, so it names its replay, and no other accepts it.
 //! - Deleting the record is always safe. The inbox then continues at its position.
 //! - The record of an interrupted replay moves to another key, where it only serves as a report.
 
@@ -62,6 +64,9 @@ pub(crate) struct Expected {
     pub until_seq: u64,
     /// The selected messages between the cursor and that position.
     pub messages: u64,
+    /// The sequences of all selected messages, in order, or none if reading the stream is as fast as fetching them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sequences: Vec<u64>,
     /// The pattern of each handler that gets events, and the digest of its action.
     pub handlers: Vec<(String, u64)>,
     pub filter_subjects: Vec<String>,
@@ -166,6 +171,15 @@ impl Replay {
         } else {
             None
         }
+    }
+
+    /// Returns the selected sequences between the cursor and the end of the preview. Returns `None` if they are not
+    /// listed, or the cursor has passed that end.
+    pub fn listed_sequences(&self) -> Option<&[u64]> {
+        let Expected { sequences, until_seq, .. } = &self.expected;
+        let passed = sequences.partition_point(|seq| *seq <= self.cursor);
+        let is_listed = !sequences.is_empty() && self.cursor < *until_seq;
+        is_listed.then(|| &sequences[passed..])
     }
 
     /// Returns the sequences after the cursor. Returns `None` if no waiting event can have one of them.

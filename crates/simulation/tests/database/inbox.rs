@@ -123,6 +123,7 @@ impl Fixture {
             previous_stored_at: None,
             is_unfiltered: false,
             backlog: Backlog::default(),
+            listed_by: None,
             messages,
         }
     }

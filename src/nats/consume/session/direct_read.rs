@@ -17,6 +17,7 @@ use crate::nats::read::StreamReader;
 use crate::nats::reconnect::{SessionEnd, failed};
 use crate::nats::timers::DIRECT_BATCH_TIME;
 use crate::ports::{Delivery, DeliveryReceipt};
+use outboxd_event::Millis;
 use outboxd_event::jetstream::inbound::InboundMessage;
 
 /// How far a direct read has got.
@@ -84,7 +85,7 @@ impl SessionSetup<'_> {
             }
             let Some(last) = batch.last().map(|message| message.stream_seq) else { break };
             let unparsable = batch.iter().rfind(|message| is_unparsable(message)).map(|message| message.stream_seq);
-            self.deliver_batch(&start.stream, position, batch).await?;
+            self.deliver_batch(&start.stream, position, batch, None).await?;
             position = last;
             if let Some(seq) = unparsable {
                 let stream = &self.settings.inbox.stream;
@@ -131,6 +132,7 @@ impl SessionSetup<'_> {
         stream: &StreamInfo,
         previous_seq: u64,
         messages: Vec<InboundMessage>,
+        listed_by: Option<Millis>,
     ) -> Result<(), SessionEnd> {
         let (sender, mut results) = mpsc::unbounded_channel();
         self.context.sink.deliver(Delivery {
@@ -140,6 +142,7 @@ impl SessionSetup<'_> {
             previous_stored_at: None,
             unfiltered: stream.is_covered_by(&self.settings.inbox.filter_subjects),
             backlog: stream.backlog(),
+            listed_by,
             messages,
             receipt: DeliveryReceipt::new(0, sender),
         });
@@ -150,7 +153,7 @@ impl SessionSetup<'_> {
 }
 
 /// Returns whether repeating a direct read would not help for now. A consumer may still deliver the message.
-fn is_obstacle(fault: &RequestError) -> bool {
+pub(super) fn is_obstacle(fault: &RequestError) -> bool {
     fault.is_refusal() || matches!(fault, RequestError::Unreadable { .. })
 }
 

@@ -46,6 +46,9 @@ const STEP: &str = "preview a replay";
 
 const SHOWN_TYPES: usize = 5;
 
+/// The number of messages that a consumer delivers in the time that fetching one takes, on a distant link.
+const MESSAGES_PER_FETCH: u64 = 20;
+
 /// The end of the year 9999. Every record that a preview sees will be old when the replay begins.
 const END_OF_TIME: Millis = 253_402_300_799_999;
 
@@ -143,7 +146,8 @@ pub struct Preview<'a> {
     placement: Placement,
     coverage: Coverage,
     now: Millis,
-    first_selected: Option<u64>,
+    /// The first sequences that are selected, up to [`limits::REPLAY_LISTED_MESSAGES`].
+    selected: Vec<u64>,
     selected_messages: u64,
     /// The events that have a record, if [`Self::needs_everything`].
     recorded_events: u64,
@@ -193,7 +197,7 @@ impl<'a> Preview<'a> {
             progress: Progress { position, passed },
             records,
             now,
-            first_selected: None,
+            selected: Vec::new(),
             selected_messages: 0,
             recorded_events: 0,
             stored_until: 0,
@@ -229,8 +233,7 @@ impl<'a> Preview<'a> {
             self.coverage.on_event(message, &event);
             let is_selected = self.selection.contains(message, &event);
             if is_selected {
-                self.first_selected.get_or_insert(message.stream_seq);
-                self.selected_messages += 1;
+                self.add_selected(message.stream_seq);
             }
             let is_late = !is_selected && coverage::is_late(&self.selection, self.inbox, &records, message, &event)?;
             let is_counted = is_selected || is_late || self.needs_everything();
@@ -275,6 +278,21 @@ impl<'a> Preview<'a> {
     /// Returns whether the operator means to remove effects of any age.
     fn needs_everything(&self) -> bool {
         self.selection.is_again && self.selection.from.is_none()
+    }
+
+    fn add_selected(&mut self, seq: u64) {
+        self.selected_messages += 1;
+        if self.selected.len() < limits::REPLAY_LISTED_MESSAGES {
+            self.selected.push(seq);
+        }
+    }
+
+    /// Returns the selected sequences, if fetching them is faster than reading the stream from the first one on.
+    fn sequences_to_fetch(&self) -> Vec<u64> {
+        let is_complete = self.selected.len() as u64 == self.selected_messages;
+        let span = self.selected.first().map_or(0, |first| self.progress.position.acked_seq.saturating_sub(*first));
+        let is_sparse = self.selected_messages * MESSAGES_PER_FETCH <= span;
+        if is_complete && is_sparse { self.selected.clone() } else { Vec::new() }
     }
 
     fn is_first_message(&mut self, event: &InboundEvent<'_>) -> bool {
@@ -348,11 +366,13 @@ impl<'a> Preview<'a> {
         if let Some(refusal) = self.find_refusal(head) {
             return Err(refusal.into());
         }
-        if let Some(first) = self.first_selected {
+        let first_selected = self.selected.first().copied();
+        if let Some(first) = first_selected {
             check_deliveries(self.conn, self.inbox, &self.selection, first.saturating_sub(1))?;
         }
         let forecast = self.complete_forecast()?;
         let lost_period = self.lost_period();
+        let sequences = self.sequences_to_fetch();
         let mut late_sources = self.coverage.late_sources;
         late_sources.retain(|_, earliest| self.lost_until.is_none_or(|until| until < *earliest));
         let handlers = digest::of_handlers(&self.inbox.settings);
@@ -362,10 +382,11 @@ impl<'a> Preview<'a> {
         let expected = Expected {
             until_seq: position.acked_seq,
             messages: self.selected_messages,
+            sequences,
             handlers: configured.map(|(pattern, action)| (pattern.clone(), digest::of_action(action))).collect(),
             filter_subjects: self.inbox.settings.filter_subjects.clone(),
         };
-        let order = self.first_selected.map(|first| ReplayOrder {
+        let order = first_selected.map(|first| ReplayOrder {
             durable: self.inbox.settings.durable.clone(),
             selection: self.selection,
             stream_created: position.stream_created,

@@ -1,6 +1,7 @@
 //! Tests for replays. The process tests cover their sessions.
 
 mod advice;
+mod listed;
 mod waiting;
 
 use super::*;

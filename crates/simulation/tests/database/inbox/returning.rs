@@ -188,6 +188,7 @@ impl Site {
             previous_stored_at: None,
             is_unfiltered: self.is_unfiltered,
             backlog,
+            listed_by: None,
             messages: Arc::new(messages),
         };
         self.db.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..batch.messages.len(), None, now, BUDGET))

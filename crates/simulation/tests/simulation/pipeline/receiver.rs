@@ -246,6 +246,7 @@ impl Simulator {
             previous_stored_at: last.and_then(|last| session.last_stored_at.replace(last.stored_at)),
             is_unfiltered: true,
             backlog: session.backlog,
+            listed_by: None,
             messages: Arc::new(messages),
         };
         let receipt = (session.id, sequences);
