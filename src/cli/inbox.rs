@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::cli::args::ChangeFlags;
 use crate::cli::context::Context;
-use crate::cli::control::bulk::{BulkChange, RowsReport};
+use crate::cli::control::bulk::{BulkChange, RowsReport, Target};
 use crate::cli::render::{self, Listing, cells};
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
@@ -67,9 +67,8 @@ fn retry(context: &Context, which: MessageSelector, flags: ChangeFlags) -> Resul
     }
     let report = match selection {
         selection if flags.dry_run => preview(context, &selection, RowState::Done),
-        Selection::Dead(ids) => BulkChange::for_rows(context, "retry", ids.len(), flags.json.json)
-            .run(&ids, |ids| Request::InboxRetry { ids }),
-        Selection::Waiting(ids) => waiting::retry(context, ids),
+        Selection::Dead(ids) => BulkChange::for_rows(context, "retry", ids.len(), flags.json.json).retry(ids),
+        Selection::Waiting(ids) => BulkChange::for_rows(context, "retry", ids.len(), flags.json.json).retry(ids),
     };
     Ok(report?.with_preface(notes))
 }
@@ -95,7 +94,7 @@ fn discard(
     let report = match selection {
         selection if flags.dry_run => preview(context, &selection, RowState::Discarded),
         Selection::Dead(ids) => BulkChange::for_rows(context, "discard", ids.len(), flags.json.json)
-            .run(&ids, |ids| Request::InboxDiscard { ids, reason: reason.to_owned() }),
+            .run(&Target::named(&ids), |ids| Request::InboxDiscard { ids, reason: reason.to_owned() }),
         Selection::Waiting(ids) => waiting::discard(context, ids, reason, flags.json.json),
     };
     Ok(report?.with_preface(notes))

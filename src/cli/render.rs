@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, presets};
 use serde::Serialize;
 use serde_json::Value;
+use unicode_width::UnicodeWidthStr;
 
 use crate::cli::report::Output;
 use crate::cli::{CliError, Exit};
@@ -33,7 +34,8 @@ pub(crate) struct Listing {
 impl Listing {
     /// Builds a table. Control characters in the cells are escaped.
     pub(crate) fn of<const N: usize>(columns: [&'static str; N], rows: impl IntoIterator<Item = [String; N]>) -> Self {
-        let escape = |row: [String; N]| row.iter().map(|cell| escape_control(cell)).collect();
+        let escape_cell = |cell: String| if cell.contains(needs_escape) { escape_control(&cell) } else { cell };
+        let escape = |row: [String; N]| row.map(escape_cell).into();
         Self { columns: columns.into(), rows: rows.into_iter().map(escape).collect() }
     }
 
@@ -77,6 +79,30 @@ impl Listing {
         let trim_line = |line: &str| format!("{}\n", line.strip_prefix(' ').unwrap_or(line).trim_end());
         table.to_string().lines().map(trim_line).collect()
     }
+
+    /// Raises `widths` to the widths of the columns.
+    pub(super) fn widen(&self, widths: &mut Vec<usize>) {
+        widths.extend(self.columns.iter().skip(widths.len()).map(|name| name.len()));
+        for row in &self.rows {
+            for (width, cell) in widths.iter_mut().zip(row) {
+                *width = cell.width().max(*width);
+            }
+        }
+    }
+
+    /// Formats the rows as the continuation of a table whose columns have these widths. No cell is wrapped.
+    pub(super) fn to_rows(&self, widths: &[usize]) -> String {
+        let mut text = String::new();
+        for row in &self.rows {
+            for (cell, width) in row.iter().zip(widths) {
+                text.push_str(cell);
+                text.extend(std::iter::repeat_n(' ', width.saturating_sub(cell.width()) + 2));
+            }
+            text.truncate(text.trim_end_matches(' ').len());
+            text.push('\n');
+        }
+        text
+    }
 }
 
 /// Formats a value for a table cell. Strings are unquoted and escaped, arrays are joined with commas, and null is
@@ -103,11 +129,14 @@ pub(super) fn escape_note(text: &str) -> String {
     escaped(text, |c| matches!(c, '\n' | '\t'))
 }
 
+fn needs_escape(c: char) -> bool {
+    c.is_control() || is_bidi_control(c)
+}
+
 fn escaped(text: &str, is_kept: impl Fn(char) -> bool) -> String {
     let mut output = String::with_capacity(text.len());
     for c in text.chars() {
-        let needs_escape = (c.is_control() || is_bidi_control(c)) && !is_kept(c);
-        if needs_escape { output.extend(c.escape_default()) } else { output.push(c) }
+        if needs_escape(c) && !is_kept(c) { output.extend(c.escape_default()) } else { output.push(c) }
     }
     output
 }
@@ -122,6 +151,24 @@ pub(crate) fn table(listing: &Listing) -> Result<Exit, CliError> {
 /// Formats a value as indented JSON with sorted keys.
 pub(super) fn pretty(value: &(impl Serialize + ?Sized)) -> String {
     format!("{:#}\n", to_json(value))
+}
+
+/// Formats values as the next elements of an indented array that has `earlier` elements so far.
+pub(super) fn json_elements(earlier: usize, values: &[impl Serialize]) -> String {
+    if values.is_empty() {
+        return String::new();
+    }
+    let mut text = serde_json::to_string_pretty(values).expect("our types have string keys and infallible serializers");
+    text.truncate(text.len() - "\n]".len());
+    if earlier > 0 {
+        text.replace_range(..1, ",");
+    }
+    text
+}
+
+/// Returns the end of an array of this many [`json_elements`].
+pub(super) fn json_end(elements: usize) -> &'static str {
+    if elements == 0 { "[]\n" } else { "\n]\n" }
 }
 
 /// Writes a value to standard output as indented JSON.
@@ -183,6 +230,14 @@ mod tests {
         assert_eq!(lines.len(), 3, "{table}");
         assert!(lines[0].starts_with("SEQ"), "{table}");
         assert!(lines[1].starts_with('7') && lines[1].ends_with("evt-7"), "{table}");
+    }
+
+    #[test]
+    fn continued_rows_are_aligned_like_those_of_the_table() {
+        let listing = Listing::of(["n", "name", "note"], [cells![1, "注文", "a"], cells![100, "ü", ""]]);
+        let mut widths = Vec::new();
+        listing.widen(&mut widths);
+        assert_eq!(listing.to_table(None), format!("N    NAME  NOTE\n{}", listing.to_rows(&widths)));
     }
 
     #[test]

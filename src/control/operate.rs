@@ -32,6 +32,7 @@ use outboxd_store::outbox::pause;
 use outboxd_store::outbox::replay::{self, ReplaySettings};
 use outboxd_store::sqlite::error::{Result, StoreError, chain};
 pub(crate) use outcome::Paused;
+use outcome::RowId;
 pub(crate) use outcome::{
     BackfillStep, Outcome, OutcomeKind, ReplayCancelled, Resumed, ResyncStep, RowOutcome, RowState, Tally,
     WebhookRemoved,
@@ -201,18 +202,25 @@ fn paused(until: Millis) -> Outcome {
     Outcome::Paused(Paused { paused_until: PauseEnd::new(until), obeyed: false })
 }
 
-/// Returns the outcome of a request whose transaction has failed, if it has one: a dead letter whose handler has
-/// rolled back the transaction, or has violated a deferred constraint, is left as it is.
+/// Returns the outcome of a retry whose handler has rolled back the transaction, or has violated a deferred constraint.
+/// A single message is left as it is. Of several, none was reached, because it is unknown which is at fault.
 ///
 /// # Errors
 /// Returns any other error unchanged.
 pub(crate) fn after_rollback(request: &Request, error: StoreError) -> Result<Outcome> {
-    match (request, &error) {
-        (Request::InboxRetry { ids }, StoreError::RolledBack(_) | StoreError::Constraint(_)) => {
-            Ok(Outcome::Rows(ids.iter().map(|id| RowOutcome::left(*id, chain(&error))).collect()))
-        }
-        _ => Err(error),
+    let ids: Vec<RowId> = match request {
+        Request::InboxRetry { ids } => ids.iter().copied().map(RowId::from).collect(),
+        Request::WaitingRetry { ids } => ids.iter().copied().map(RowId::from).collect(),
+        _ => return Err(error),
+    };
+    if !matches!(error, StoreError::RolledBack(_) | StoreError::Constraint(_) | StoreError::Sqlite(_)) {
+        return Err(error);
     }
+    let rows = match ids.as_slice() {
+        [id] => vec![RowOutcome::left(id.clone(), chain(&error))],
+        _ => Vec::new(),
+    };
+    Ok(Outcome::Rows(rows))
 }
 
 /// Converts a store error to the error that the CLI reports.

@@ -344,11 +344,6 @@ impl Fault {
     pub(crate) fn unavailable(what: impl Into<String>, fix: impl Into<String>) -> Self {
         Self::new(Exit::Unavailable, what, fix)
     }
-
-    /// Returns whether the request itself was at fault, so that others may still succeed.
-    pub(crate) fn is_rejection(&self) -> bool {
-        self.exit == Exit::Failure
-    }
 }
 
 impl Reply {

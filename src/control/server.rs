@@ -13,8 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::UNIX_PREFIX;
 use crate::control::ingest::IngestError;
-use crate::control::operate::series::{self, FrontEnd};
-use crate::control::operate::{self, Outcome, OutcomeKind};
+use crate::control::operate::{self, Outcome};
 use crate::control::protocol::{DashboardAccess, Fault, Reply, Request, RequestEnvelope};
 use crate::control::socket::{self, RequestHandler, SocketListener};
 use crate::control::tenants::unknown_tenant;
@@ -248,49 +247,23 @@ impl ControlHandler {
         database.ingest.read_for_monitoring(move |conn| rows::read_event_by_id(conn, &id)).await
     }
 
-    /// Runs one transaction, except for dead letters. The client drives the other series itself, which keeps each
-    /// request within its timeout.
+    /// Runs one transaction. The client drives a series itself, which keeps each request within its timeout.
     async fn execute(&self, request: &Request, actor: String, expires_at: Millis) -> Reply {
-        let mut front = SocketFrontEnd { services: self.services.clone(), actor, expires_at };
-        let outcome = match request {
-            Request::InboxRetry { ids } => series::retry_dead_letters(&mut front, ids).await.map(Outcome::Rows),
-            _ => front.execute(request).await,
-        };
-        match outcome {
+        match self.write(request, &actor, expires_at).await {
             Ok(outcome) => Reply::with_exit(outcome.exit(), outcome),
             Err(error) => Reply::failed(operate::to_fault(&error)),
         }
     }
-}
 
-/// Hands transactions to the writer, past the limits on HTTP requests.
-struct SocketFrontEnd {
-    services: Services,
-    actor: String,
-    expires_at: Millis,
-}
-
-impl SocketFrontEnd {
-    async fn execute(&self, request: &Request) -> Result<Outcome, StoreError> {
+    /// Hands a transaction to the writer, past the limits on HTTP requests.
+    async fn write(&self, request: &Request, actor: &str, expires_at: Millis) -> Result<Outcome, StoreError> {
         let database = &self.services.database;
-        let job = self.services.job(request, &self.actor, self.expires_at);
+        let job = self.services.job(request, actor, expires_at);
         database.ingest.store()?;
         let written = database.writer.write(operate::job_kind(request), job).await;
         let mut outcome = written.or_else(|error| operate::after_rollback(request, error))?;
         self.services.finish_request(request, &mut outcome).await;
         Ok(outcome)
-    }
-}
-
-impl FrontEnd for SocketFrontEnd {
-    type Error = StoreError;
-
-    async fn run_one<T: OutcomeKind>(&mut self, request: &Request) -> Result<T, StoreError> {
-        T::from_outcome(self.execute(request).await?)
-    }
-
-    fn fault(error: &StoreError) -> Fault {
-        operate::to_fault(error)
     }
 }
 

@@ -170,6 +170,8 @@ mod tests {
                 stream: None,
                 stream_seq: None,
                 last_error: Some("too large".into()),
+                payload_bytes: 2,
+                is_erased: false,
             },
             schema_version: 1,
             payload_bytes: 2,

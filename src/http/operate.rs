@@ -167,8 +167,8 @@ async fn execute(front: &mut HttpFrontEnd, request: &Request) -> Result<OperateR
         Request::Resume | Request::Webhook { action: WebhookAction::Resume {}, .. } => {
             OperateResponse::Resumed(front.run_one(request).await?)
         }
-        Request::WaitingRetry { ids } => OperateResponse::Items(series::retry_waiting(front, ids.clone(), drop).await?),
-        Request::InboxRetry { ids } => OperateResponse::Items(series::retry_dead_letters(front, ids).await?),
+        Request::WaitingRetry { ids } => OperateResponse::Items(series::retry_and_collect(front, ids.clone()).await?),
+        Request::InboxRetry { ids } => OperateResponse::Items(series::retry_and_collect(front, ids.clone()).await?),
         _ => OperateResponse::Items(front.run_one(request).await?),
     })
 }

@@ -112,7 +112,17 @@ impl EventsQuery {
         let created_since = from.map(|text| parse_time("from", &text)).transpose()?;
         let created_before = to.map(|text| parse_upper_bound("to", &text)).transpose()?;
         let event_types = Vec::from_iter(event_type);
-        Ok(EventFilter { status, aggregate, aggregate_id, event_types, created_since, created_before, after, webhook })
+        Ok(EventFilter {
+            status,
+            aggregate,
+            aggregate_id,
+            event_types,
+            subject: None,
+            created_since,
+            created_before,
+            after,
+            webhook,
+        })
     }
 }
 

@@ -1,19 +1,26 @@
 //! Applies a change to many rows, in many short transactions, and reports the result for each row.
 
+use rusqlite::Connection;
 use serde::Serialize;
 
-use super::PacedSession;
-use crate::cli::context::Context;
+use super::{PacedSession, drive};
+use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::cli::render::{self, Listing, cells};
 use crate::cli::report::{self, Output, Report};
 use crate::cli::{CliError, Exit};
-use crate::control::operate::{RowOutcome, RowState, Tally};
+use crate::control::operate::series::{self, RetryId};
+use crate::control::operate::{self, OutcomeKind, RowOutcome, RowState, Tally};
 use crate::control::protocol::Request;
 use crate::telemetry::humanize::count_with;
+use outboxd_inbox::handlers::inboxes::Inboxes;
+use outboxd_store::sqlite::error::{Step, StoreError};
 
 /// The number of rows per request. Each request is one transaction, which must not noticeably block the application.
 const ROWS_PER_REQUEST: usize = 250;
+
+/// The payload bytes at which a request has enough rows. SQLite rewrites a row's payload to change its status.
+const BYTES_PER_REQUEST: u64 = 2 << 20;
 
 /// The number of rows printed as text. JSON output has all rows.
 const MAX_PRINTED_ROWS: usize = 50;
@@ -23,13 +30,65 @@ pub(in crate::cli) fn progress_bar(context: &Context, action: &str, rows: usize)
     (rows > ROWS_PER_REQUEST).then(|| Progress::bar(context, action, rows as u64, "rows"))
 }
 
+/// A row to change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::cli) struct Target<I> {
+    pub(in crate::cli) id: I,
+    /// Zero if the size is unknown.
+    pub(in crate::cli) payload_bytes: u64,
+}
+
+impl<I: Clone> Target<I> {
+    /// Returns the rows with these IDs, whose sizes are unknown.
+    pub(in crate::cli) fn named(ids: &[I]) -> Vec<Self> {
+        ids.iter().map(|id| Self { id: id.clone(), payload_bytes: 0 }).collect()
+    }
+
+    pub(in crate::cli) fn ids(rows: &[Self]) -> Vec<I> {
+        rows.iter().map(|row| row.id.clone()).collect()
+    }
+}
+
+/// Returns how many of the first rows form one request.
+fn request_size<I>(rows: &[Target<I>]) -> usize {
+    let mut size = 0;
+    let mut bytes = 0;
+    while size < rows.len().min(ROWS_PER_REQUEST) && bytes < BYTES_PER_REQUEST {
+        bytes += rows[size].payload_bytes;
+        size += 1;
+    }
+    size
+}
+
 /// A change whose memory does not grow with the number of rows, unless their JSON is merged with that of other files.
 pub(in crate::cli) struct BulkChange<'a> {
     context: &'a Context,
     session: PacedSession<'a>,
+    /// Runs the requests in place of the session.
+    reader: Option<Connection>,
+    results: Results,
+}
+
+/// Takes the rows as they arrive.
+struct Results {
     progress: Option<Progress>,
     report: RowsReport,
     omits_unchanged: bool,
+}
+
+impl Results {
+    fn add(&mut self, mut rows: Vec<RowOutcome>) -> Result<(), CliError> {
+        if let Some(progress) = &self.progress {
+            progress.advance(rows.len() as u64);
+        }
+        rows.retain(|row| !(self.omits_unchanged && row.state.is_unchanged()));
+        if self.report.keep == Keep::None {
+            // A closed pipe does not stop the change.
+            render::with_exit(render::text(&render::json_elements(self.report.len(), &rows)), Exit::Ok)?;
+        }
+        self.report.add(rows);
+        Ok(())
+    }
 }
 
 impl<'a> BulkChange<'a> {
@@ -40,8 +99,8 @@ impl<'a> BulkChange<'a> {
             (true, true) => Keep::All,
         };
         let report = RowsReport { keep, ..RowsReport::default() };
-        let session = PacedSession::new(context);
-        Self { context, session, progress, report, omits_unchanged: false }
+        let results = Results { progress, report, omits_unchanged: false };
+        Self { context, session: PacedSession::new(context), reader: None, results }
     }
 
     /// Creates a change of a known number of rows.
@@ -50,65 +109,71 @@ impl<'a> BulkChange<'a> {
     }
 
     /// Leaves out the rows that stay unchanged. Use this if that can only mean that they no longer match a selector.
-    pub(in crate::cli) fn omit_unchanged(self, omits_unchanged: bool) -> Self {
-        Self { omits_unchanged, ..self }
+    pub(in crate::cli) fn omit_unchanged(mut self, omits_unchanged: bool) -> Self {
+        self.results.omits_unchanged = omits_unchanged;
+        self
+    }
+
+    /// Runs the requests of a dry run on a read-only connection, so that they need neither the write lock nor pauses.
+    pub(in crate::cli) fn dry_run_on(self, reader: Option<Connection>) -> Self {
+        Self { reader, ..self }
     }
 
     /// Changes these rows and no others.
     pub(in crate::cli) fn run<I: Clone>(
         mut self,
-        ids: &[I],
+        rows: &[Target<I>],
         request: impl Fn(Vec<I>) -> Request,
     ) -> Result<RowsReport, CliError> {
-        let outcome = self.apply(ids, request);
+        let outcome = self.apply(rows, request);
+        self.finish(outcome)
+    }
+
+    /// Retries these inbound messages and no others.
+    pub(in crate::cli) fn retry(mut self, ids: Vec<impl RetryId>) -> Result<RowsReport, CliError> {
+        let outcome = drive(series::retry(&mut self.session.session, ids, |rows| self.results.add(rows)));
         self.finish(outcome)
     }
 
     /// Changes some more rows.
     pub(in crate::cli) fn apply<I: Clone>(
         &mut self,
-        ids: &[I],
+        mut rows: &[Target<I>],
         request: impl Fn(Vec<I>) -> Request,
     ) -> Result<(), CliError> {
-        // A dead letter's handler can take seconds, so each retry gets its own request to stay within the timeout.
-        let size = if matches!(request(Vec::new()), Request::InboxRetry { .. }) { 1 } else { ROWS_PER_REQUEST };
-        for chunk in ids.chunks(size) {
-            let mut rows: Vec<RowOutcome> = self.session.change(&request(chunk.to_vec()))?;
-            rows.retain(|row| !(self.omits_unchanged && row.state.is_unchanged()));
-            if self.report.keep == Keep::None {
-                // A closed pipe does not stop the change.
-                render::with_exit(render::text(&json_elements(self.report.len(), &rows)), Exit::Ok)?;
-            }
-            self.report.add(rows);
-            if let Some(progress) = &self.progress {
-                progress.advance(chunk.len() as u64);
-            }
+        while !rows.is_empty() {
+            let (chunk, rest) = rows.split_at(request_size(rows));
+            let request = request(Target::ids(chunk));
+            let outcomes = match &mut self.reader {
+                Some(conn) => dry_run(conn, &request)?,
+                None => self.session.change(&request)?,
+            };
+            self.results.add(outcomes)?;
+            rows = rest;
         }
         Ok(())
     }
 
     /// Returns the report. After an error, it prints the rows that were processed until then.
     pub(in crate::cli) fn finish(self, outcome: Result<(), CliError>) -> Result<RowsReport, CliError> {
-        drop(self.progress);
-        let Err(error) = outcome else { return Ok(self.report) };
-        if self.report.len() > 0 && !self.context.is_one_of_many() {
-            report::print(&self.report, self.report.keep != Keep::First)?;
+        let Results { progress, report, .. } = self.results;
+        drop(progress);
+        let Err(error) = outcome else { return Ok(report) };
+        if report.len() > 0 && !self.context.is_one_of_many() {
+            report::print(&report, report.keep != Keep::First)?;
         }
-        Err(after_rows(error, self.report.len()))
+        Err(after_rows(error, report.len()))
     }
 }
 
-/// Formats rows as the elements of an indented array that has `earlier` elements so far.
-fn json_elements(earlier: usize, rows: &[RowOutcome]) -> String {
-    let element = |(index, row): (usize, &RowOutcome)| {
-        let object = render::pretty(row).trim_end().replace('\n', "\n  ");
-        format!("{}\n  {object}", if earlier + index == 0 { '[' } else { ',' })
-    };
-    rows.iter().enumerate().map(element).collect()
+fn dry_run(conn: &mut Connection, request: &Request) -> Result<Vec<RowOutcome>, StoreError> {
+    let snapshot = conn.transaction().step("begin a read transaction")?;
+    let outcome = operate::execute(&snapshot, request, &Inboxes::default(), "", context::now())?;
+    OutcomeKind::from_outcome(outcome)
 }
 
 /// Adds to an error how many rows were processed before it.
-pub(in crate::cli) fn after_rows(error: CliError, done: usize) -> CliError {
+fn after_rows(error: CliError, done: usize) -> CliError {
     match done {
         0 => error,
         done => {
@@ -207,7 +272,7 @@ impl Report for RowsReport {
     }
 
     fn json(&self) -> String {
-        if self.keep == Keep::None && self.len() > 0 { "\n]\n".into() } else { render::pretty(self) }
+        render::json_elements(0, &self.rows) + render::json_end(self.len())
     }
 
     fn exit(&self) -> Exit {
@@ -233,11 +298,18 @@ mod tests {
     }
 
     #[test]
+    fn request_is_limited_by_rows_and_by_bytes_but_has_at_least_one_row() {
+        let size = |rows, payload_bytes| request_size(&vec![Target { id: 1, payload_bytes }; rows]);
+        assert_eq!([size(3, 100), size(1_000, 100), size(1_000, 200_000), size(2, 64 << 20)], [3, 250, 11, 1]);
+    }
+
+    #[test]
     fn json_is_the_same_whether_or_not_it_is_printed_in_parts() {
         let mut report = RowsReport { keep: Keep::None, ..RowsReport::default() };
         assert_eq!(report.json(), "[]\n");
         report.add([rows(), rows()].concat());
-        let parts = json_elements(0, &rows()) + &json_elements(3, &rows()) + &report.json();
+        let parts = render::json_elements(0, &rows()) + &render::json_elements(3, &rows()) + &report.json();
         assert_eq!(parts, RowsReport::of([rows(), rows()].concat()).json());
+        assert_eq!(serde_json::from_str::<Vec<RowOutcome>>(&parts).unwrap(), [rows(), rows()].concat());
     }
 }

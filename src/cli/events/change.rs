@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use rusqlite::Connection;
 
 use super::args::{DiscardOptions, EventSelector};
-use super::selection::EventReader;
+use super::selection::{EventReader, SelectedEvent};
 use crate::cli::CliError;
 use crate::cli::args::ChangeFlags;
 use crate::cli::context::{self, Context};
-use crate::cli::control::bulk::{BulkChange, RowsReport};
+use crate::cli::control::bulk::{RowsReport, Target, progress_bar};
 use crate::cli::progress::Progress;
 use crate::control::operate::RowState;
 use crate::control::protocol::Request;
@@ -20,11 +20,11 @@ use outboxd_relay::webhook::{operations, store};
 use outboxd_setup::direct;
 use outboxd_store::suggest;
 
-/// The IDs of events in commit order.
-type SelectedIds = BTreeMap<Seq, String>;
+/// Events in commit order.
+type SelectedEvents = BTreeMap<Seq, SelectedEvent>;
 
-/// The IDs to change, and notes on what else might have been meant.
-type Selection = (Vec<String>, Vec<String>);
+/// The events to change, and notes on what else might have been meant.
+type Selection = (Vec<SelectedEvent>, Vec<String>);
 
 /// Runs `events retry`. `filter` is that of `which`.
 pub(super) fn retry(
@@ -33,16 +33,15 @@ pub(super) fn retry(
     filter: &EventFilter,
     flags: ChangeFlags,
 ) -> Result<RowsReport, CliError> {
-    let (ids, mut notes) = match which.ids.as_slice() {
+    let (events, mut notes) = match which.ids.as_slice() {
         [] => select_for_retry(&EventReader::open(context, &which.matching)?, filter)?,
-        ids => (ids.to_vec(), Vec::new()),
+        ids => (Target::named(ids), Vec::new()),
     };
     let request = |ids| Request::EventsRetry { ids, dry_run: flags.dry_run }.narrowed(which.webhook());
+    let change = which.change(context, progress_bar(context, "retry", events.len()), flags)?;
     // A selected event that was waiting for its retry may be delivered before this command gets to it.
-    let change =
-        BulkChange::for_rows(context, "retry", ids.len(), flags.json.json).omit_unchanged(which.ids.is_empty());
-    let report = change.run(&ids, request)?;
-    if report.len() == 0 && !ids.is_empty() {
+    let report = change.omit_unchanged(which.ids.is_empty()).run(&events, request)?;
+    if report.len() == 0 && !events.is_empty() {
         notes.push("the selected events no longer need a retry".into());
     }
     Ok(report.with_preface(notes))
@@ -64,14 +63,14 @@ pub(super) fn discard(context: &Context, options: &DiscardOptions) -> Result<Row
     if is_backlog {
         return discard_backlog(context, options, &with_status(&filter, StatusFilter::Pending), request);
     }
-    let (ids, notes) = match which.ids.as_slice() {
+    let (events, notes) = match which.ids.as_slice() {
         [] => select_for_discard(&EventReader::open(context, &which.matching)?, &filter)?,
-        ids => (ids.to_vec(), Vec::new()),
+        ids => (Target::named(ids), Vec::new()),
     };
     let affects_copies = which.webhook().is_none()
-        && direct::read(context.database(), |conn| Ok(has_copied_change(conn, &ids))).unwrap_or(false);
-    let change = BulkChange::for_rows(context, "discard", ids.len(), change.json.json);
-    let report = change.run(&ids, |ids| request(ids).narrowed(which.webhook()))?;
+        && direct::read(context.database(), |conn| Ok(has_copied_change(conn, &events))).unwrap_or(false);
+    let change = which.change(context, progress_bar(context, "discard", events.len()), change)?;
+    let report = change.run(&events, |ids| request(ids).narrowed(which.webhook()))?;
     let mut closing = Vec::new();
     if affects_copies {
         closing.extend(resync_note(&report));
@@ -80,9 +79,10 @@ pub(super) fn discard(context: &Context, options: &DiscardOptions) -> Result<Row
 }
 
 /// Returns whether one of these events would have reached a table copy.
-fn has_copied_change(conn: &Connection, ids: &[String]) -> bool {
+fn has_copied_change(conn: &Connection, events: &[SelectedEvent]) -> bool {
+    let ids = Target::ids(events);
     // A damaged capture must not prevent the discard.
-    matches!((store::is_summarizing(conn), resync::affects_copies(conn, ids)), (Ok(false), Ok(true)))
+    matches!((store::is_summarizing(conn), resync::affects_copies(conn, &ids)), (Ok(false), Ok(true)))
 }
 
 /// A copy notices a missing version only when its row has another event.
@@ -103,19 +103,24 @@ fn select_for_retry(reader: &EventReader<'_>, filter: &EventFilter) -> Result<Se
     let failed = with_status(filter, StatusFilter::Failed);
     let retrying = with_status(filter, StatusFilter::Retrying);
     let is_summarizing = store::is_summarizing(&reader.conn)?;
-    let mut ids = select(reader, &failed)?;
+    let mut selected = select(reader, &failed)?;
     if filter.webhook.is_some() || !is_summarizing {
-        ids.extend(select(reader, &retrying)?);
+        selected.extend(select(reader, &retrying)?);
     }
     for filter in at_each_webhook(&reader.conn, &retrying)? {
-        ids.extend(select(reader, &filter)?);
+        selected.extend(select(reader, &filter)?);
     }
     if is_summarizing {
         for filter in at_each_webhook(&reader.conn, &failed)? {
-            ids.extend(select(reader, &filter)?);
+            selected.extend(select(reader, &filter)?);
         }
     }
-    annotate(reader, ids, &failed, "no failed events match, and no events that are waiting for a retry match either")
+    annotate(
+        reader,
+        selected,
+        &failed,
+        "no failed events match, and no events that are waiting for a retry match either",
+    )
 }
 
 /// Selects the failed events. One that has failed only at some webhooks would be deleted for the others as well.
@@ -132,7 +137,7 @@ fn select_for_discard(reader: &EventReader<'_>, filter: &EventFilter) -> Result<
 /// Adds the notes to a selection: that it is empty, and which webhooks have other `failed` events.
 fn annotate(
     reader: &EventReader<'_>,
-    selected: SelectedIds,
+    selected: SelectedEvents,
     failed: &EventFilter,
     if_empty: &str,
 ) -> Result<Selection, CliError> {
@@ -164,14 +169,14 @@ fn discard_backlog(
     let is_shared = has_stream || store::list(&reader.conn)?.len() > 1;
     let webhook = if is_shared { pending.webhook.as_deref() } else { None };
     let progress = Progress::spinner(context, "discard");
-    let mut change = BulkChange::new(context, Some(progress.clone()), options.change.json.json);
+    let mut change = options.which.change(context, Some(progress.clone()), options.change)?;
     let mut total = 0;
     let mut affects_copies = false;
     let outcome = reader.for_each_page(pending, |events| {
         total += events.len();
-        let ids = Vec::from_iter(events.into_iter().map(|event| event.event_id));
-        affects_copies = affects_copies || webhook.is_none() && has_copied_change(&reader.conn, &ids);
-        change.apply(&ids, |ids| request(ids).narrowed(webhook))?;
+        let events = Vec::from_iter(events.into_iter().map(SelectedEvent::from));
+        affects_copies = affects_copies || webhook.is_none() && has_copied_change(&reader.conn, &events);
+        change.apply(&events, |ids| request(ids).narrowed(webhook))?;
         progress.set_message(format!("{total} events"));
         Ok(())
     });
@@ -220,13 +225,13 @@ pub(super) fn at_each_webhook(conn: &Connection, filter: &EventFilter) -> Result
     Ok(webhooks.into_iter().map(|webhook| EventFilter { webhook: Some(webhook.name), ..filter.clone() }).collect())
 }
 
-fn select(reader: &EventReader<'_>, filter: &EventFilter) -> Result<SelectedIds, CliError> {
-    let mut ids = SelectedIds::new();
+fn select(reader: &EventReader<'_>, filter: &EventFilter) -> Result<SelectedEvents, CliError> {
+    let mut selected = SelectedEvents::new();
     reader.for_each_page(filter, |events| {
-        ids.extend(events.into_iter().map(|event| (event.seq, event.event_id)));
+        selected.extend(events.into_iter().map(|event| (event.seq, event.into())));
         Ok(())
     })?;
-    Ok(ids)
+    Ok(selected)
 }
 
 /// Returns the default reason for a discard without `--reason`. For a failed event, the audit log keeps its error as

@@ -6,12 +6,12 @@ use super::args::{ListOptions, ListedStatus};
 use super::change::at_each_webhook;
 use super::selection::EventReader;
 use crate::cli::context::{self, Context};
-use crate::cli::render::{Listing, cells};
-use crate::cli::report::{Output, Report};
+use crate::cli::render::{self, Listing};
+use crate::cli::report::Output;
 use crate::cli::tenants::{FileUse, Scope, TenantSet};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::count;
-use outboxd_admin::reports::browse::{self, EventFilter, EventSummary, StatusFilter};
+use outboxd_admin::reports::browse::{self, EventFilter, EventPages, EventSummary, StatusFilter};
 
 #[derive(Serialize)]
 struct ListedEvent {
@@ -22,14 +22,63 @@ struct ListedEvent {
     event: EventSummary,
 }
 
-#[derive(Serialize)]
-#[serde(transparent)]
-struct EventList {
-    events: Vec<ListedEvent>,
-    #[serde(skip)]
-    limit: u32,
-    #[serde(skip)]
-    hints: Vec<String>,
+impl ListedEvent {
+    /// The table has only the most useful columns.
+    const COLUMNS: [&str; 7] = ["seq", "event_id", "aggregate", "version", "event_type", "status", "last_error"];
+
+    fn into_cells(self) -> [String; 7] {
+        let status = self.event.label().to_owned();
+        let EventSummary {
+            seq, event_id, aggregate_type, aggregate_id, aggregate_version, event_type, last_error, ..
+        } = self.event;
+        let aggregate = [aggregate_type, aggregate_id].join("/");
+        let version = aggregate_version.to_string();
+        [seq.to_string(), event_id, aggregate, version, event_type, status, last_error.unwrap_or_default()]
+    }
+}
+
+/// Prints a list page by page, so that its length does not matter.
+struct Printer<'a> {
+    options: &'a ListOptions,
+    printed: usize,
+    /// The widths of the table's columns so far.
+    widths: Vec<usize>,
+}
+
+impl<'a> Printer<'a> {
+    fn new(options: &'a ListOptions) -> Self {
+        Self { options, printed: 0, widths: Vec::new() }
+    }
+
+    fn print(&mut self, events: Vec<ListedEvent>) -> Result<Exit, CliError> {
+        let earlier = self.printed;
+        self.printed += events.len();
+        if self.options.json.json {
+            return render::text(&render::json_elements(earlier, &events));
+        }
+        if events.is_empty() {
+            return Ok(Exit::Ok);
+        }
+        let tenants = Vec::from_iter(events.iter().filter_map(|listed| listed.tenant.clone()));
+        let listing = Listing::of(ListedEvent::COLUMNS, events.into_iter().map(ListedEvent::into_cells));
+        let listing = listing.with_tenants(tenants.iter().map(String::as_str));
+        listing.widen(&mut self.widths);
+        if earlier == 0 { render::table(&listing) } else { render::text(&listing.to_rows(&self.widths)) }
+    }
+
+    fn finish(self, hints: Vec<String>) -> Result<Exit, CliError> {
+        let limit = self.options.limit;
+        let mut out = Output::default();
+        if self.options.json.json {
+            out.text(render::json_end(self.printed));
+        } else if self.printed == 0 {
+            out.note("none");
+        } else if self.printed == limit as usize {
+            out.note(format!("showing the first {}; use --limit to see more", count(limit.into(), "event")));
+        }
+        out.notes(hints);
+        out.print()
+    }
 }
 
 pub(super) fn list(scope: &Scope, options: &ListOptions) -> Result<Exit, CliError> {
@@ -41,17 +90,38 @@ pub(super) fn list(scope: &Scope, options: &ListOptions) -> Result<Exit, CliErro
     });
     let filter = EventFilter { status, ..options.which.filter()? };
     match scope {
-        Scope::File(context) => {
-            let reader = EventReader::open(context, &options.which.matching)?;
-            let found = find(&reader, options, &filter)?;
-            let hints = if found.is_empty() { hints(&reader, &filter)? } else { Vec::new() };
-            // Writing the output may block.
-            drop(reader);
-            let events = found.into_iter().map(|event| ListedEvent { tenant: None, event }).collect();
-            options.json.print(&EventList { events, limit: options.limit, hints })
-        }
+        Scope::File(context) => render::with_exit(list_file(context, options, &filter), Exit::Ok),
         Scope::Tenants(tenants) => list_tenants(tenants, options, &filter),
     }
+}
+
+/// The database is closed while the output is written, which may block.
+fn list_file(context: &Context, options: &ListOptions, filter: &EventFilter) -> Result<Exit, CliError> {
+    let open = || EventReader::open(context, &options.which.matching);
+    let listed = |events: Vec<_>| events.into_iter().map(|event| ListedEvent { tenant: None, event }).collect();
+    let reader = open()?;
+    let mut pages = EventPages::new(&reader.conn, reader.complete(filter), options.limit as usize)?;
+    let is_by_id = !options.which.ids.is_empty();
+    let first = if is_by_id { find(&reader, options, filter)? } else { read_page(&reader, filter, &mut pages)? };
+    let hints = if first.is_empty() { hints(&reader, filter)? } else { Vec::new() };
+    drop(reader);
+    let mut printer = Printer::new(options);
+    printer.print(listed(first))?;
+    while !is_by_id && !pages.is_finished() {
+        let events = read_page(&open()?, filter, &mut pages)?;
+        printer.print(listed(events))?;
+    }
+    printer.finish(hints)
+}
+
+fn read_page(
+    reader: &EventReader<'_>,
+    filter: &EventFilter,
+    pages: &mut EventPages,
+) -> Result<Vec<EventSummary>, CliError> {
+    let mut events = pages.read(&reader.conn)?;
+    browse::add_all_errors(&reader.conn, filter, &mut events)?;
+    Ok(events)
 }
 
 /// Explains an empty list.
@@ -109,27 +179,7 @@ fn list_tenants(tenants: &TenantSet, options: &ListOptions, filter: &EventFilter
         }
     });
     keep_first(&mut events);
-    summary.finish_after(options.json.print(&EventList { events, limit: options.limit, hints: Vec::new() }), "read")
-}
-
-impl Report for EventList {
-    /// The table has only the most useful columns.
-    fn text(&self, out: &mut Output) {
-        let rows = self.events.iter().map(|ListedEvent { event, .. }| {
-            let EventSummary { seq, event_id, aggregate_version, event_type, last_error, .. } = event;
-            let aggregate = format!("{}/{}", event.aggregate_type, event.aggregate_id);
-            cells![seq, event_id, aggregate, aggregate_version, event_type, event.label(), last_error]
-        });
-        let listing =
-            Listing::of(["seq", "event_id", "aggregate", "version", "event_type", "status", "last_error"], rows);
-        out.table(&listing.with_tenants(self.events.iter().filter_map(|listed| listed.tenant.as_deref())));
-        if self.events.len() == self.limit as usize {
-            out.note(format!("showing the first {}; use --limit to see more", count(self.limit.into(), "event")));
-        }
-        self.json_notes(out);
-    }
-
-    fn json_notes(&self, out: &mut Output) {
-        out.notes(&self.hints);
-    }
+    let mut printer = Printer::new(options);
+    let printed = printer.print(events).and_then(|_| printer.finish(Vec::new()));
+    summary.finish_after(render::with_exit(printed, Exit::Ok), "read")
 }

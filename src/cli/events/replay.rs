@@ -3,22 +3,20 @@
 //! The stream would drop events within its duplicate window, so the command queries the window first and skips those
 //! events. Webhooks have no such window.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use super::args::ReplayOptions;
-use super::selection::EventReader;
+use super::selection::{EventReader, SelectedEvent};
 use crate::cli::context::Context;
-use crate::cli::control::bulk::{BulkChange, RowsReport};
+use crate::cli::control::bulk::{RowsReport, Target, progress_bar};
 use crate::cli::report::Report;
 use crate::cli::{CliError, Exit, render, verify};
 use crate::config::Webhook;
 use crate::control::protocol::Request;
 use crate::nats::inspector::Inspector;
-use outboxd_admin::reports::browse::EventFilter;
-use outboxd_event::Millis;
-use outboxd_relay::webhook::settings::matches_event_type;
+use outboxd_admin::reports::browse::{EventFilter, StatusFilter};
 use outboxd_relay::webhook::{operations, store};
-use outboxd_store::outbox::replay::{self, OutboxRecord, PageRequest};
 use outboxd_store::suggest;
 
 /// The timeout for querying the stream's duplicate window.
@@ -26,8 +24,6 @@ const STREAM_INFO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The server expires message IDs on a timer, so they can outlive the window.
 const DUPLICATE_WINDOW_MARGIN: Duration = Duration::from_secs(5);
-
-const PAGE: PageRequest = PageRequest { after: 0, rows: 5_000, bytes: usize::MAX };
 
 /// Runs `events replay`.
 pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<RowsReport, CliError> {
@@ -41,13 +37,13 @@ pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<RowsR
     if to_webhooks && options.as_new_msg_id {
         notes.push("--as-new-msg-id has no effect on webhooks, where an event always has the same webhook-id".into());
     }
-    let ids = if which.ids.is_empty() { select(&reader, &filter, to_webhooks)? } else { which.ids.clone() };
-    if ids.is_empty() {
+    let events = if which.ids.is_empty() { select(&reader, &filter, to_webhooks)? } else { Target::named(&which.ids) };
+    if events.is_empty() {
         notes.push("no published events match; others may be pending, or removed after retention.published".into());
         notes.extend(reader.misspelled_types()?);
     }
     drop(reader);
-    let window = if options.as_new_msg_id || ids.is_empty() || to_webhooks || !context.uses_nats() {
+    let window = if options.as_new_msg_id || events.is_empty() || to_webhooks || !context.uses_nats() {
         Duration::ZERO
     } else {
         duplicate_window(context)? + DUPLICATE_WINDOW_MARGIN
@@ -56,7 +52,8 @@ pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<RowsR
     let request = |ids| {
         Request::EventsReplay { ids, new_id: options.as_new_msg_id, window_ms, dry_run }.narrowed(which.webhook())
     };
-    let report = BulkChange::for_rows(context, "replay", ids.len(), json).run(&ids, request)?.with_preface(notes);
+    let change = which.change(context, progress_bar(context, "replay", events.len()), options.change)?;
+    let report = change.run(&events, request)?.with_preface(notes);
     if dry_run || json || report.exit() == Exit::Failure {
         return Ok(report);
     }
@@ -88,30 +85,28 @@ fn filter_note(Webhook { name, filter, event_types, .. }: &Webhook) -> Option<St
     ))
 }
 
-/// Returns the IDs of the matching events in outbox order.
-fn select(reader: &EventReader<'_>, filter: &EventFilter, to_webhooks: bool) -> Result<Vec<String>, CliError> {
+/// Returns the matching events in outbox order. Erased events are left out.
+fn select(reader: &EventReader<'_>, filter: &EventFilter, to_webhooks: bool) -> Result<Vec<SelectedEvent>, CliError> {
     let conn = &reader.conn;
     let webhook = filter.webhook.as_deref();
     if let Some(name) = webhook {
         operations::find_webhook(conn, name)?;
     }
-    let read = if to_webhooks { replay::read_created_between } else { replay::read_replayable };
-    let from = filter.created_since.unwrap_or(Millis::MIN);
-    let to = filter.created_before.map(|end| end - 1);
-    let is_match = |event: &OutboxRecord| {
-        filter.aggregate.as_ref().is_none_or(|(kind, id)| *kind == event.aggregate_type && *id == event.aggregate_id)
-            && (filter.event_types.is_empty() || matches_event_type(&filter.event_types, &event.event_type))
-            && reader.has_subject(event)
-    };
-    let mut ids = Vec::new();
-    let mut page = PAGE;
-    loop {
-        let events = read(conn, from, to, page)?;
-        let Some(last) = events.last() else { return Ok(ids) };
-        page.after = last.seq;
-        let matching: Vec<String> = events.into_iter().filter(is_match).map(|event| event.event_id).collect();
-        ids.extend(if to_webhooks { operations::replay_candidates(conn, webhook, &matching)? } else { matching });
-    }
+    // A webhook may be done with an event of any status, and may get events from before its start.
+    let status = (!to_webhooks).then_some(StatusFilter::Published);
+    let mut selected = Vec::new();
+    reader.for_each_page(&EventFilter { status, webhook: None, ..filter.clone() }, |page| {
+        let mut events = Vec::from_iter(page.into_iter().filter(|event| !event.is_erased).map(SelectedEvent::from));
+        if to_webhooks {
+            let candidates = operations::replay_candidates(conn, webhook, &Target::ids(&events))?;
+            let candidates: HashSet<String> = candidates.into_iter().collect();
+            events.retain(|event| candidates.contains(&event.id));
+        }
+        selected.extend(events);
+        Ok(())
+    })?;
+    selected.reverse();
+    Ok(selected)
 }
 
 /// Returns the stream's duplicate window, or the configured one if the stream cannot be queried.

@@ -5,19 +5,29 @@ use std::collections::BTreeSet;
 use rusqlite::Connection;
 
 use super::args::{EventMatch, EventSelector};
+use crate::cli::args::ChangeFlags;
 use crate::cli::context::{self, Context};
-use crate::cli::{CliError, args, time_arg, verify};
-use outboxd_admin::reports::browse::{self, EventDetails, EventFilter, EventSummary};
+use crate::cli::control::bulk::{BulkChange, Target};
+use crate::cli::progress::Progress;
+use crate::cli::{CliError, args, time_arg};
+use outboxd_admin::reports::browse::{self, EventFilter, EventPages, EventSummary, SubjectFilter};
 use outboxd_event::Millis;
-use outboxd_event::jetstream::subject::{self, SubjectTemplate};
+use outboxd_event::jetstream::subject;
 use outboxd_relay::webhook::settings::matches_event_type;
 use outboxd_setup::direct;
-use outboxd_store::outbox::generation::highest_seq;
-use outboxd_store::outbox::replay::OutboxRecord;
 use outboxd_store::suggestion::spelling::did_you_mean;
 
-/// The number of events that are read at once. No snapshot is held in between, so that the WAL can be reset.
-const PAGE: u32 = 10_000;
+/// The number of events among which a misspelled type is sought.
+const RECENT_EVENTS: u32 = 10_000;
+
+/// An event to change.
+pub(super) type SelectedEvent = Target<String>;
+
+impl From<EventSummary> for SelectedEvent {
+    fn from(event: EventSummary) -> Self {
+        Self { id: event.event_id, payload_bytes: event.payload_bytes }
+    }
+}
 
 impl EventMatch {
     /// Converts the options to a filter, which lacks only the subject.
@@ -62,6 +72,18 @@ impl EventSelector {
         self.matching.webhook.as_deref()
     }
 
+    /// Begins a change of the selected events. A user who only names events may have no access to the database's file.
+    pub(super) fn change<'a>(
+        &self,
+        context: &'a Context,
+        progress: Option<Progress>,
+        flags: ChangeFlags,
+    ) -> Result<BulkChange<'a>, CliError> {
+        let only_reads = flags.dry_run && self.ids.is_empty();
+        let reader = only_reads.then(|| direct::open(context.database())).transpose()?;
+        Ok(BulkChange::new(context, progress, flags.json.json).dry_run_on(reader))
+    }
+
     /// Returns whether the selection means the same in every tenant's file: a webhook's endpoint is shared by all.
     pub(super) fn is_for_all_tenants(&self) -> bool {
         self.webhook().is_some() && self.ids.is_empty()
@@ -72,72 +94,41 @@ impl EventSelector {
 pub(super) struct EventReader<'a> {
     pub(super) conn: Connection,
     matching: &'a EventMatch,
-    template: SubjectTemplate,
-    source: String,
+    subject: Option<SubjectFilter>,
 }
 
 impl<'a> EventReader<'a> {
     pub(super) fn open(context: &Context, matching: &'a EventMatch) -> Result<Self, CliError> {
         let conn = direct::open(context.database())?;
         let source = context.source(&conn)?;
-        Ok(Self { conn, matching, template: context.config().relay.template(), source })
+        let template = context.config().relay.template();
+        let subject = matching.subject.clone().map(|pattern| SubjectFilter { pattern, template, source });
+        Ok(Self { conn, matching, subject })
     }
 
-    pub(super) fn has_subject(&self, event: &OutboxRecord) -> bool {
-        self.matching.subject.as_deref().is_none_or(|pattern| {
-            let subject = self.template.render(&verify::subject_fields(event, &self.source));
-            subject.is_ok_and(|subject| subject::matches(pattern, &subject))
-        })
-    }
-
-    /// Removes the events with another subject.
-    pub(super) fn with_subject(&self, events: Vec<EventSummary>) -> Result<Vec<EventSummary>, CliError> {
-        if self.matching.subject.is_none() {
-            return Ok(events);
-        }
-        let mut matching = Vec::new();
-        for event in events {
-            let details = browse::details(&self.conn, event.seq, context::now())?;
-            if details.is_some_and(|details| self.has_subject(&record(details))) {
-                matching.push(event);
-            }
-        }
-        Ok(matching)
+    /// Adds the subject to a filter.
+    pub(super) fn complete(&self, filter: &EventFilter) -> EventFilter {
+        EventFilter { subject: self.subject.clone(), ..filter.clone() }
     }
 
     /// Returns the first matching events in the order of `events list`, with the errors of all destinations.
     pub(super) fn first(&self, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>, CliError> {
-        let mut filter = filter.clone();
-        let mut found = Vec::new();
-        loop {
-            let page = browse::find_with_all_errors(&self.conn, &filter, limit)?;
-            let is_full_page = page.len() == limit as usize;
-            filter.after = if is_full_page { page.last().map(|last| last.seq) } else { None };
-            found.extend(self.with_subject(page)?);
-            if found.len() >= limit as usize || filter.after.is_none() {
-                found.truncate(limit as usize);
-                return Ok(found);
-            }
-        }
+        let mut events = browse::find(&self.conn, &self.complete(filter), limit)?;
+        browse::add_all_errors(&self.conn, filter, &mut events)?;
+        Ok(events)
     }
 
-    /// Visits the events of a filter that lists them oldest first, apart from those that are committed during the call.
+    /// Visits the events in the order of `events list`, apart from those that are committed during the call.
     pub(super) fn for_each_page(
         &self,
         filter: &EventFilter,
         mut visit: impl FnMut(Vec<EventSummary>) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let mut filter = filter.clone();
-        let end = highest_seq(&self.conn)?;
-        loop {
-            let mut events = browse::find(&self.conn, &filter, PAGE)?;
-            events.retain(|event| event.seq <= end);
-            filter.after = events.get(PAGE as usize - 1).map(|last| last.seq);
-            visit(self.with_subject(events)?)?;
-            if filter.after.is_none() {
-                return Ok(());
-            }
+        let mut pages = EventPages::new(&self.conn, self.complete(filter), usize::MAX)?;
+        while !pages.is_finished() {
+            visit(pages.read(&self.conn)?)?;
         }
+        Ok(())
     }
 
     /// Returns a note for each `--type` that no recent event has, but that resembles the type of one.
@@ -145,7 +136,7 @@ impl<'a> EventReader<'a> {
         if self.matching.event_types.is_empty() {
             return Ok(Vec::new());
         }
-        let recent = browse::find(&self.conn, &EventFilter::default(), PAGE)?;
+        let recent = browse::find(&self.conn, &EventFilter::default(), RECENT_EVENTS)?;
         let known = BTreeSet::from_iter(recent.into_iter().map(|event| event.event_type));
         let note = |pattern: &String| {
             let is_known = known.iter().any(|known| matches_event_type(std::slice::from_ref(pattern), known));
@@ -154,12 +145,6 @@ impl<'a> EventReader<'a> {
         };
         Ok(self.matching.event_types.iter().filter_map(note).collect())
     }
-}
-
-/// Returns the columns that a subject is made of.
-fn record(EventDetails { line, schema_version, .. }: EventDetails) -> OutboxRecord {
-    let EventSummary { event_id, aggregate_type, aggregate_id, event_type, .. } = line;
-    OutboxRecord { event_id, aggregate_type, aggregate_id, event_type, schema_version, ..OutboxRecord::default() }
 }
 
 #[cfg(test)]

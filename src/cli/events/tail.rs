@@ -68,10 +68,10 @@ fn poll(
     filter: &EventFilter,
     after: Seq,
 ) -> Result<(String, Seq), CliError> {
-    let (events, last) = browse::newer(&reader.conn, filter, after, PAGE)?;
+    let (events, last) = browse::newer(&reader.conn, &reader.complete(filter), after, PAGE)?;
     let format = if options.json { json_line } else { format_line };
     let mut text = String::new();
-    for event in reader.with_subject(events)? {
+    for event in events {
         let stored = options.data.then(|| browse::payload(&reader.conn, event.seq, context::now())).transpose()?;
         text += &format(&event, stored.flatten().map(|stored| stored.payload).as_deref());
         if text.len() > MAX_BYTES {

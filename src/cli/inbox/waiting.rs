@@ -5,11 +5,10 @@ use serde::Serialize;
 
 use crate::cli::CliError;
 use crate::cli::context::{self, Context};
-use crate::cli::control::bulk::{self, BulkChange, RowsReport};
-use crate::cli::control::{self, Session};
+use crate::cli::control;
+use crate::cli::control::bulk::{BulkChange, RowsReport, Target};
 use crate::cli::render::{Listing, cells, duration};
 use crate::cli::report::{Output, Report};
-use crate::control::operate::series;
 use crate::control::protocol::Request;
 use crate::telemetry::humanize::count;
 use outboxd_inbox::commands::browse::{self, WaitingDetails, WaitingFilter, WaitingGroups, WaitingId, WaitingRow};
@@ -114,19 +113,6 @@ pub(super) fn ids(context: &Context, filter: &WaitingFilter) -> Result<Vec<Waiti
     Ok(direct::read(context.database(), |conn| browse::ids(conn, filter))?)
 }
 
-pub(super) fn retry(context: &Context, ids: Vec<WaitingId>) -> Result<RowsReport, CliError> {
-    let progress = bulk::progress_bar(context, "retry", ids.len());
-    let mut finished = 0;
-    let advance = |rows: usize| {
-        finished += rows;
-        if let Some(progress) = &progress {
-            progress.advance(rows as u64);
-        }
-    };
-    let rows = control::drive(series::retry_waiting(&mut Session::new(context), ids, advance));
-    rows.map(RowsReport::of).map_err(|error| bulk::after_rows(error, finished))
-}
-
 pub(super) fn discard(
     context: &Context,
     mut ids: Vec<WaitingId>,
@@ -137,5 +123,5 @@ pub(super) fn discard(
     ids.sort_unstable_by(|a, b| b.cmp(a));
     ids.dedup();
     let request = |ids| Request::WaitingDiscard { ids, reason: reason.to_owned() };
-    BulkChange::for_rows(context, "discard", ids.len(), json).run(&ids, request)
+    BulkChange::for_rows(context, "discard", ids.len(), json).run(&Target::named(&ids), request)
 }

@@ -1,5 +1,7 @@
 //! Operator commands on the inbox's dead letters.
 
+use std::time::Instant;
+
 use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 
@@ -9,12 +11,21 @@ use crate::control::protocol;
 use outboxd_capture::inline::reconcile::inbound;
 use outboxd_copy::TableCopier;
 use outboxd_event::Millis;
+use outboxd_event::limits::INBOX_SHORT_TRANSACTION_TIME;
 use outboxd_inbox::commands::dead_letters;
 use outboxd_inbox::handlers::inboxes::Inboxes;
 use outboxd_inbox::store::messages;
 use outboxd_store::outbox::{audit, operations};
 use outboxd_store::sqlite::error::{Result, StoreError, chain};
 
+/// Yields the first ID, and the following ones until a retry's transaction has used its time.
+pub(super) fn in_time<I: Copy>(ids: &[I]) -> impl Iterator<Item = I> {
+    let started = Instant::now();
+    let is_in_time = move |index: usize| index == 0 || started.elapsed() < INBOX_SHORT_TRANSACTION_TIME;
+    ids.iter().enumerate().take_while(move |(index, _)| is_in_time(*index)).map(|(_, id)| *id)
+}
+
+/// Retries dead letters in the given order. The result has a row for each that was reached [in time](in_time).
 pub(super) fn retry(
     tx: &Transaction<'_>,
     inboxes: &Inboxes,
@@ -31,11 +42,11 @@ pub(super) fn retry(
         audit_retry(tx, actor, RowOutcome::new(id, retried.state.into(), retried.detail))
     };
     // This wraps the whole list, because an error that escapes from it must abort the transaction.
-    inbound::without_events(tx, || for_each(tx, ids, retry_one))
+    inbound::without_events(tx, || for_each(tx, in_time(ids), retry_one))
 }
 
 pub(super) fn discard(tx: &Transaction<'_>, actor: &str, ids: &[i64], reason: &str) -> Result<Vec<RowOutcome>> {
-    for_each(tx, ids, |id| {
+    for_each(tx, ids.iter().copied(), |id| {
         audit_discard(
             tx,
             actor,
@@ -46,11 +57,15 @@ pub(super) fn discard(tx: &Transaction<'_>, actor: &str, ids: &[i64], reason: &s
 }
 
 /// Applies `change` to each dead letter. One that is missing or rejected is left, and the others proceed.
-fn for_each(tx: &Transaction<'_>, ids: &[i64], change: impl Fn(i64) -> Result<RowOutcome>) -> Result<Vec<RowOutcome>> {
-    let changed = ids.iter().map(|id| match change(*id) {
+fn for_each(
+    tx: &Transaction<'_>,
+    ids: impl Iterator<Item = i64>,
+    change: impl Fn(i64) -> Result<RowOutcome>,
+) -> Result<Vec<RowOutcome>> {
+    let changed = ids.map(|id| match change(id) {
         // If a handler has rolled back the transaction, nothing was changed and the error is returned.
         Err(error @ (StoreError::NotFound(_) | StoreError::Refused(_))) if !tx.is_autocommit() => {
-            Ok(RowOutcome::left(*id, chain(&error)))
+            Ok(RowOutcome::left(id, chain(&error)))
         }
         result => result,
     });

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::outcome::{OutcomeKind, RemovalProgress, RowOutcome};
+use super::outcome::{OutcomeKind, RemovalProgress, RowId, RowOutcome};
 use crate::control::protocol::{Fault, Request, WebhookAction};
 use outboxd_inbox::commands::browse::WaitingId;
 use outboxd_relay::webhook::removal::RemovalStep;
 use outboxd_store::sqlite::writes::pacer::Pacer;
 
-/// The number of waiting events that one transaction retries at most.
+/// The number of inbound messages that one transaction retries at most.
 const RETRY_CHUNK: usize = 250;
 
 /// A way to get a transaction executed.
@@ -75,59 +75,85 @@ pub(crate) async fn remove_webhook<F: FrontEnd>(
     }
 }
 
-/// Retries each dead letter separately, because a handler can take seconds and can roll back the whole transaction.
-///
-/// # Errors
-/// Returns an error of the first transaction. A later one leaves its row unchanged, because the result must still
-/// report what is committed.
-pub(crate) async fn retry_dead_letters<F: FrontEnd>(front: &mut F, ids: &[i64]) -> Result<Vec<RowOutcome>, F::Error> {
-    let mut rows = Vec::new();
-    let mut series = Series::default();
-    for &id in ids {
-        match series.run_next::<F, Vec<RowOutcome>>(front, &Request::InboxRetry { ids: vec![id] }).await {
-            Ok(row) => rows.extend(row),
-            Err(error) if rows.is_empty() => return Err(error),
-            Err(error) => rows.push(RowOutcome::left(id, F::fault(&error).what)),
-        }
-    }
-    Ok(rows)
+/// The ID of an inbound message that an operator can retry.
+pub(crate) trait RetryId: Copy + Into<RowId> + Send + Sync {
+    fn request(ids: Vec<Self>) -> Request;
+
+    /// Puts the IDs into the order in which they are retried.
+    fn arrange(_ids: &mut Vec<Self>) {}
 }
 
-/// Retries waiting events, and calls `progress` with the number of events that each transaction has finished.
+/// Dead letters are retried in the order in which they were given.
+impl RetryId for i64 {
+    fn request(ids: Vec<Self>) -> Request {
+        Request::InboxRetry { ids }
+    }
+}
+
+/// Waiting events are retried oldest first, so that each is at the head of its aggregate when its turn comes.
+impl RetryId for WaitingId {
+    fn request(ids: Vec<Self>) -> Request {
+        Request::WaitingRetry { ids }
+    }
+
+    fn arrange(ids: &mut Vec<Self>) {
+        ids.sort_unstable();
+        ids.dedup();
+    }
+}
+
+/// Retries inbound messages, and calls `report` with the rows of each transaction.
 ///
-/// Events are retried oldest first, so that each is at the head of its aggregate when its turn comes. They share
-/// transactions. If one is rejected as a whole, because a handler rolled it back or violated a deferred constraint, its
-/// events are retried one at a time.
+/// Messages share a transaction until it has used its time. If it is [rolled back](super::after_rollback), its messages
+/// are retried one at a time.
 ///
 /// # Errors
-/// Returns the first error that is not such a rejection.
-pub(crate) async fn retry_waiting<F: FrontEnd>(
+/// Returns the first error of a transaction or of `report`.
+pub(crate) async fn retry<F: FrontEnd, I: RetryId>(
     front: &mut F,
-    mut ids: Vec<WaitingId>,
-    mut progress: impl FnMut(usize),
-) -> Result<Vec<RowOutcome>, F::Error> {
-    ids.sort_unstable();
-    ids.dedup();
-    let mut rows = Vec::new();
+    mut ids: Vec<I>,
+    mut report: impl FnMut(Vec<RowOutcome>) -> Result<(), F::Error>,
+) -> Result<(), F::Error> {
+    I::arrange(&mut ids);
     let mut series = Series::default();
-    // The events before this index get a transaction each.
+    let mut next = 0;
+    // The messages before this index get a transaction each.
     let mut single_until = 0;
-    while rows.len() < ids.len() {
-        let start = rows.len();
-        let chunk = &ids[start..ids.len().min(start + if start < single_until { 1 } else { RETRY_CHUNK })];
-        let request = Request::WaitingRetry { ids: chunk.to_vec() };
-        let result = match series.run_next::<F, Vec<RowOutcome>>(front, &request).await {
-            Ok(reached) => Ok(reached),
-            Err(error) if F::fault(&error).is_rejection() => Err(F::fault(&error).what),
-            Err(error) => return Err(error),
-        };
-        match (result, chunk) {
-            (Ok(reached), _) if !reached.is_empty() => rows.extend(reached),
-            (result, [id]) => rows.push(RowOutcome::left(*id, result.err().unwrap_or_default())),
-            _ => single_until = start + chunk.len(),
+    while next < ids.len() {
+        let size = if next < single_until { 1 } else { RETRY_CHUNK };
+        let end = ids.len().min(next + size);
+        let rows: Vec<RowOutcome> = series.run_next(front, &I::request(ids[next..end].to_vec())).await?;
+        if rows.is_empty() {
+            single_until = end;
         }
-        progress(rows.len() - start);
+        next += rows.len();
+        report(rows)?;
     }
+    Ok(())
+}
+
+/// Like [`retry`], but returns the rows.
+///
+/// # Errors
+/// Returns an error of the first transaction. A later one leaves the remaining rows unchanged, because the result must
+/// still report what is committed.
+pub(crate) async fn retry_and_collect<F: FrontEnd, I: RetryId>(
+    front: &mut F,
+    mut ids: Vec<I>,
+) -> Result<Vec<RowOutcome>, F::Error> {
+    I::arrange(&mut ids);
+    let mut rows = Vec::new();
+    let collect = |reached| {
+        rows.extend(reached);
+        Ok(())
+    };
+    let Err(error) = retry(front, ids.clone(), collect).await else { return Ok(rows) };
+    if rows.is_empty() {
+        return Err(error);
+    }
+    let why = F::fault(&error).what;
+    let unreached = &ids[rows.len()..];
+    rows.extend(unreached.iter().map(|id| RowOutcome::left(*id, &why)));
     Ok(rows)
 }
 
@@ -136,8 +162,8 @@ mod tests {
     use std::collections::VecDeque;
 
     use super::*;
-    use crate::control::operate::{Outcome, RowState};
-    use crate::exit::Exit;
+    use crate::control::operate::{Outcome, RowState, after_rollback};
+    use outboxd_store::sqlite::error::StoreError;
 
     /// Expects certain requests, and has a result for each.
     struct Script(VecDeque<(Request, Result<Outcome, Fault>)>);
@@ -157,29 +183,33 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rejected_transaction_is_repeated_event_by_event() {
+    async fn transaction_that_was_rolled_back_is_repeated_event_by_event() {
         let request = |ids: &[i64]| Request::WaitingRetry { ids: ids.iter().copied().map(WaitingId).collect() };
+        let step = |ids: &[i64]| {
+            let outcome = after_rollback(&request(ids), StoreError::RolledBack("rolled back".into()));
+            (request(ids), Ok(outcome.unwrap()))
+        };
         let done = |id| RowOutcome::new(WaitingId(id), RowState::Done, "");
-        let rejected = || Err(Fault::new(Exit::Failure, "rolled back", ""));
         let mut script = Script(VecDeque::from([
             // The transaction runs out of time.
             (request(&[1, 2, 3]), Ok(Outcome::Rows(vec![done(1)]))),
-            (request(&[2, 3]), rejected()),
-            (request(&[2]), rejected()),
+            step(&[2, 3]),
+            step(&[2]),
             (request(&[3]), Ok(Outcome::Rows(vec![done(3)]))),
         ]));
-        let rows = retry_waiting(&mut script, [3, 1, 2, 1].map(WaitingId).into(), drop).await.unwrap();
+        let rows = retry_and_collect(&mut script, [3, 1, 2, 1].map(WaitingId).into()).await.unwrap();
         assert_eq!(rows, [done(1), RowOutcome::left(WaitingId(2), "rolled back"), done(3)]);
     }
 
     #[tokio::test]
-    async fn error_does_not_hide_dead_letters_that_were_retried() {
-        let request = |id| Request::InboxRetry { ids: vec![id] };
-        let done = RowOutcome::new(1, RowState::Done, "");
+    async fn dead_letters_keep_their_order_and_an_error_does_not_hide_those_that_were_retried() {
+        let request = |ids: &[i64]| Request::InboxRetry { ids: ids.to_vec() };
+        let done = RowOutcome::new(3, RowState::Done, "");
         let locked = Fault::unavailable("locked", "");
-        let steps = [(request(1), Ok(Outcome::Rows(vec![done.clone()]))), (request(2), Err(locked.clone()))];
-        let rows = retry_dead_letters(&mut Script(steps.clone().into()), &[1, 2]).await;
-        assert_eq!(rows, Ok(vec![done, RowOutcome::left(2, "locked")]));
-        assert_eq!(retry_dead_letters(&mut Script([steps[1].clone()].into()), &[2, 1]).await, Err(locked));
+        let first = (request(&[3, 1, 2]), Ok(Outcome::Rows(vec![done.clone()])));
+        let failing = (request(&[1, 2]), Err(locked.clone()));
+        let rows = retry_and_collect(&mut Script([first, failing.clone()].into()), vec![3, 1, 2]).await;
+        assert_eq!(rows, Ok(vec![done, RowOutcome::left(1, "locked"), RowOutcome::left(2, "locked")]));
+        assert_eq!(retry_and_collect(&mut Script([failing].into()), vec![1, 2]).await, Err(locked));
     }
 }

@@ -1,15 +1,12 @@
 //! Operator commands on the inbox's waiting events.
 
-use std::time::Instant;
-
 use rusqlite::{Connection, Transaction};
 
-use super::dead_letters::{audit_discard, audit_retry};
+use super::dead_letters::{audit_discard, audit_retry, in_time};
 use super::{RowOutcome, RowState};
 use outboxd_capture::inline::reconcile::inbound;
 use outboxd_copy::TableCopier;
 use outboxd_event::Millis;
-use outboxd_event::limits::INBOX_SHORT_TRANSACTION_TIME;
 use outboxd_inbox::commands::browse::WaitingId;
 use outboxd_inbox::commands::waiting;
 use outboxd_inbox::handlers::inboxes::Inboxes;
@@ -23,8 +20,7 @@ fn or_left(id: WaitingId, result: Result<RowOutcome>) -> Result<RowOutcome> {
     }
 }
 
-/// Retries events in the given order until the transaction has used its time. The result has a row for each event that
-/// was reached, and at least one.
+/// Retries events in the given order. The result has a row for each event that was reached [in time](in_time).
 pub(super) fn retry(
     tx: &Transaction<'_>,
     inboxes: &Inboxes,
@@ -37,10 +33,7 @@ pub(super) fn retry(
         let row = RowOutcome::new(id, state.into(), detail);
         if row.state == RowState::Gone { Ok(row) } else { audit_retry(tx, actor, row) }
     };
-    let started = Instant::now();
-    let in_time =
-        ids.iter().enumerate().take_while(|(index, _)| *index == 0 || started.elapsed() < INBOX_SHORT_TRANSACTION_TIME);
-    inbound::without_events(tx, || in_time.map(|(_, id)| or_left(*id, retry_one(*id))).collect())
+    inbound::without_events(tx, || in_time(ids).map(|id| or_left(id, retry_one(id))).collect())
 }
 
 pub(super) fn discard(

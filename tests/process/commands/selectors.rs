@@ -68,6 +68,41 @@ fn limit_of_a_list_counts_only_the_events_with_the_subject() {
     assert_eq!(try_run_json(&shop(&site).0, command)[0]["event_id"], "u1");
 }
 
+/// Commits this many events, each of an aggregate of its own.
+fn fill(node: &Node, events: usize) {
+    let sql = format!(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {events})
+        INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
+            payload_json) SELECT 'e' || i, 'asset', i, 1, 'asset.made', 1, '{{}}' FROM n"
+    );
+    execute(node, &sql);
+}
+
+#[test]
+fn list_of_several_pages_is_one_table_or_one_array() {
+    let site = Site::new();
+    let (node, _receiver) = shop(&site);
+    fill(&node, 5_100);
+    let rows = try_run_json(&node, "events list --limit 5102");
+    let seqs = rows.as_array().unwrap().iter().map(|row| row["seq"].as_i64().unwrap());
+    assert!(seqs.eq((2..=5_103).rev()));
+    let text = run_expecting(&node, "events list --limit 6000", 0);
+    let columns = Vec::from_iter(text.lines().map(|line| line.find("pending").or(line.find("STATUS"))));
+    assert_eq!(columns.len(), 5_104);
+    assert!(columns[..5_001].iter().all(|column| *column == columns[0]));
+    assert!(columns[5_001..].iter().all(|column| *column == columns[5_001] && *column >= columns[0]));
+}
+
+#[test]
+fn dry_run_of_a_selection_needs_no_write_lock() {
+    let site = Site::new();
+    let (node, _receiver) = shop(&site);
+    let application = rusqlite::Connection::open(node.database()).unwrap();
+    application.execute_batch("BEGIN IMMEDIATE").unwrap();
+    let text = run_expecting(&node, "events discard --pending --all --reason test --dry-run", 0);
+    assert!(text.contains("3 discarded") && text.contains("dry run"), "{text}");
+}
+
 #[test]
 fn show_takes_the_number_from_a_list() {
     let site = Site::new();

@@ -10,6 +10,7 @@ mod counts;
 mod details;
 mod filter;
 mod finishes;
+mod pages;
 mod preview;
 mod search;
 mod summary;
@@ -25,7 +26,7 @@ use serde::Serialize;
 
 pub use counts::{EventCounts, StateCount, counts};
 pub use details::{EventDetails, EventRef, details};
-pub use filter::{EventFilter, StatusFilter};
+pub use filter::{EventFilter, StatusFilter, SubjectFilter};
 use outboxd_event::Millis;
 pub use outboxd_relay::webhook::event_state::EventStatus;
 use outboxd_relay::webhook::operations::find_webhook;
@@ -38,8 +39,9 @@ use outboxd_store::sqlite::connection::with_time_limit;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::values;
+pub use pages::EventPages;
 pub use preview::{PayloadPreview, preview};
-pub use search::{SearchCursor, count_removed, find, find_with_all_errors, newer};
+pub use search::{SearchCursor, add_all_errors, count_removed, find, newer};
 pub use summary::EventSummary;
 pub use webhooks::WebhookDelivery;
 

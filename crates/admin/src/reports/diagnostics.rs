@@ -69,8 +69,7 @@ pub fn collect(conn: &Connection, path: &Path, inboxes: &[Arc<Inbox>], now: Mill
 /// events.
 fn newest_of_application(conn: &Connection) -> Result<Option<OutboxRecord>> {
     let Some(seq) = capture::external::emit::store::recent_event(conn)? else { return replay::newest(conn) };
-    let page = replay::PageRequest { after: seq - 1, rows: 1, bytes: 0 };
-    Ok(replay::read_created_between(conn, Millis::MIN, None, page)?.pop())
+    replay::newest_until(conn, seq)
 }
 
 /// Reads the WAL usage without checkpointing. This needs SQLite 3.51, and the bundled version is newer.

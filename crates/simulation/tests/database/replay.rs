@@ -1,7 +1,7 @@
 //! Republishing events: the database side of `events replay` and `verify --repair`.
 
 use bytes::Bytes;
-use outboxd_admin::reports::browse;
+use outboxd_admin::reports::browse::{self, EventFilter, StatusFilter};
 use outboxd_event::{SearchLimit, Seq, time};
 use outboxd_relay::refill::jobs::{StreamChange, WriteJob};
 use outboxd_relay::refill::state_machine::{CheckEffect, CheckInput, CheckSettings, LossCheck, Obstacle, Occasion};
@@ -108,14 +108,20 @@ impl TestDb {
 #[test]
 fn events_are_selected_by_creation_time() {
     let db = TestDb::new();
-    let of = |from: i64, to: Option<i64>, page| -> Vec<String> {
-        let found = replay::read_replayable(&db.conn, NOW - from * 1_000, to.map(|t| NOW - t * 1_000), page).unwrap();
-        found.into_iter().map(|r| r.event_id).collect()
+    let of = |from: i64, to: Option<i64>, after, limit| -> Vec<String> {
+        let filter = EventFilter {
+            status: Some(StatusFilter::Published),
+            created_since: Some(NOW - from * 1_000),
+            created_before: to.map(|to| NOW - to * 1_000),
+            after,
+            ..EventFilter::default()
+        };
+        browse::find(&db.conn, &filter, limit).unwrap().into_iter().map(|event| event.event_id).collect()
     };
-    assert_eq!(of(1_000, None, PAGE), ["e1", "e2", "e3", "e4"]);
-    assert_eq!(of(350, Some(150), PAGE), ["e2", "e3"]);
-    assert_eq!(of(1_000, None, PageRequest { rows: 2, ..PAGE }), ["e1", "e2"]);
-    assert_eq!(of(1_000, None, PageRequest { after: 2, ..PAGE }), ["e3", "e4"]);
+    assert_eq!(of(1_000, None, None, 9), ["e4", "e3", "e2", "e1"]);
+    assert_eq!(of(350, Some(150), None, 9), ["e3", "e2"]);
+    assert_eq!(of(1_000, None, None, 2), ["e4", "e3"]);
+    assert_eq!(of(1_000, None, Some(3), 9), ["e2", "e1"]);
 }
 
 #[test]
@@ -230,7 +236,9 @@ fn requeue_of_lost_events_is_fenced_and_continues_after_an_interruption() {
         Vec::from_iter(acks.into_iter().map(|ack| LostAck { ack, remedy: remedy.clone() }))
     };
     let requeue = |db: &mut TestDb, epoch, acks: &[LostAck]| {
-        let loss = Loss { stream_created: "old".into(), clock_offset: 0, acks: acks.to_vec(), compared_from: 1 };
+        let has_other_published = acks.len() < remaining(db).len();
+        let acks = acks.to_vec();
+        let loss = Loss { stream_created: "old".into(), clock_offset: 0, acks, compared_from: 1, has_other_published };
         db.write(|tx| WriteJob::RecordLoss { epoch, loss: loss.clone() }.run(tx, |_, _| Ok(()))).unwrap()
     };
     let lost = remaining(&db);

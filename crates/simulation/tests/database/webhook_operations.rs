@@ -513,8 +513,11 @@ fn list_has_the_last_response_of_every_webhook() {
         let mut db = TestDb::new(has_stream);
         db.insert("a1", "order.paid");
         ["easy", "picky"].iter().for_each(|webhook| db.advance(webhook, 1, &[1]));
-        let error =
-            |db: &TestDb, filter| browse::find_with_all_errors(&db.conn, &filter, 1).unwrap().remove(0).last_error;
+        let error = |db: &TestDb, filter| {
+            let mut events = browse::find(&db.conn, &filter, 1).unwrap();
+            browse::add_all_errors(&db.conn, &filter, &mut events).unwrap();
+            events.remove(0).last_error
+        };
         assert_eq!(error(&db, EventFilter::default()), None);
         db.refuse("picky", 1, 0, "HTTP 410");
         let summary = db.text("SELECT last_error FROM outbox_events");

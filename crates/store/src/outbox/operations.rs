@@ -163,11 +163,12 @@ pub fn would_discard(conn: &Connection, ids: &[String], even_if_stored: bool) ->
 pub fn select_dead_letters(conn: &Connection, ids: &[i64]) -> Result<OperationResult<i64>> {
     const SQL: &str = "SELECT state FROM inbox_events WHERE id = ?1";
     let mut changed = OperationResult::default();
+    let mut seen = HashSet::new();
     for id in ids {
         let state: Option<String> = conn.fetch_optional(SQL, [id], |r| r.get(0)).step("read an inbound message")?;
         match state.as_deref() {
             // Ignore a repeated ID.
-            Some("dead") if changed.done.contains(id) => {}
+            Some("dead") if !seen.insert(id) => {}
             Some("dead") => changed.done.push(*id),
             Some(state) => changed.left.push((*id, format!("it is {state}, not dead"))),
             None => changed.left.push((*id, "there is no such message".into())),

@@ -69,43 +69,6 @@ pub struct PageRequest {
 const COLUMNS: &str = "seq, event_id, aggregate_type, aggregate_id, event_type, schema_version, created_at,
     published_at, stream, stream_seq";
 
-/// Returns a page of the published events created between `from` and `to`, oldest first and without payloads.
-pub fn read_replayable(
-    conn: &Connection,
-    from: Millis,
-    to: Option<Millis>,
-    page: PageRequest,
-) -> Result<Vec<OutboxRecord>> {
-    read_created(conn, "AND status = 'published'", from, to, page)
-}
-
-/// Like [`read_replayable`], for events of any status.
-pub fn read_created_between(
-    conn: &Connection,
-    from: Millis,
-    to: Option<Millis>,
-    page: PageRequest,
-) -> Result<Vec<OutboxRecord>> {
-    read_created(conn, "", from, to, page)
-}
-
-fn read_created(
-    conn: &Connection,
-    condition: &str,
-    from: Millis,
-    to: Option<Millis>,
-    page: PageRequest,
-) -> Result<Vec<OutboxRecord>> {
-    let sql = format!(
-        "SELECT {COLUMNS}, NULL FROM outbox_events WHERE seq > ?1 {condition} AND NOT {} ORDER BY seq",
-        is_erased!()
-    );
-    let within = |event: &OutboxRecord| {
-        time::parse(&event.created_at).is_some_and(|at| at >= from && to.is_none_or(|to| at <= to))
-    };
-    read(conn, &sql, page, within)
-}
-
 /// Returns a page of the published events that have a stream sequence, oldest first and with payloads. `since` filters
 /// on `published_at`, and an invalid time always matches.
 pub fn read_verifiable(conn: &Connection, since: Option<Millis>, page: PageRequest) -> Result<Vec<OutboxRecord>> {
@@ -147,8 +110,13 @@ fn read(
 
 /// Returns the newest event of any status, without its payload.
 pub fn newest(conn: &Connection) -> Result<Option<OutboxRecord>> {
-    let sql = format!("SELECT {COLUMNS} FROM outbox_events ORDER BY seq DESC LIMIT 1");
-    conn.fetch_optional(&sql, [], read_record).step("read the newest event")
+    newest_until(conn, Seq::MAX)
+}
+
+/// Like [`newest`], among the events up to `last`.
+pub fn newest_until(conn: &Connection, last: Seq) -> Result<Option<OutboxRecord>> {
+    let sql = format!("SELECT {COLUMNS} FROM outbox_events WHERE seq <= ?1 ORDER BY seq DESC LIMIT 1");
+    conn.fetch_optional(&sql, [last], read_record).step("read the newest event")
 }
 
 /// Reads [`COLUMNS`].

@@ -6,7 +6,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row};
 use serde::Serialize;
 
-use super::summary::{COLUMNS, EventSummary};
+use super::summary::{COLUMNS, EventSummary, PAYLOAD_BYTES, SCHEMA_VERSION};
 use outboxd_event::{Millis, Seq, time};
 use outboxd_store::outbox::lease;
 use outboxd_store::outbox::rows::{StoredText, integer};
@@ -77,24 +77,24 @@ pub fn details<'a>(conn: &Connection, event: impl Into<EventRef<'a>>, now: Milli
     const LEASES: &str = "SELECT token, expires_at, seqs, leased_at FROM outboxd_leases WHERE expires_at > ?1";
     const STEP: &str = "read the event";
     let sql = format!(
-        "SELECT {COLUMNS}, schema_version, headers_json, CASE WHEN octet_length(payload_json) > 67108864
+        "SELECT {COLUMNS}, headers_json, CASE WHEN octet_length(payload_json) > 67108864
              THEN 'not shown: the payload is larger than 64 MiB' ELSE payload_json END, failing_since, holds,
-            coalesce((SELECT crashes FROM outboxd_suspects s WHERE s.seq = e.seq), 0), octet_length(payload_json)
+            coalesce((SELECT crashes FROM outboxd_suspects s WHERE s.seq = e.seq), 0)
         FROM outbox_events e WHERE"
     );
     let read = |row: &Row<'_>| {
         Ok(EventDetails {
             line: EventSummary::read(row)?,
-            schema_version: integer(row, 14)?.unwrap_or(0),
-            headers_json: optional_text(row, 15)?,
-            payload_json: text(row, 16)?.into_owned(),
-            payload_bytes: row.get(20)?,
-            payload_is_blob: matches!(row.get_ref(16)?, ValueRef::Blob(_)),
-            failing_since: integer(row, 17)?.map(time::format_stored),
-            holds: integer(row, 18)? == Some(1),
+            schema_version: integer(row, SCHEMA_VERSION)?.unwrap_or(0),
+            headers_json: optional_text(row, 17)?,
+            payload_json: text(row, 18)?.into_owned(),
+            payload_bytes: row.get(PAYLOAD_BYTES)?,
+            payload_is_blob: matches!(row.get_ref(18)?, ValueRef::Blob(_)),
+            failing_since: integer(row, 19)?.map(time::format_stored),
+            holds: integer(row, 20)? == Some(1),
             lease: None,
             lease_expires_at: None,
-            crashes: row.get(19)?,
+            crashes: row.get(21)?,
         })
     };
     let found = match event.into() {

@@ -4,11 +4,14 @@ use rusqlite::Row;
 use rusqlite::types::ValueRef;
 use serde::Deserialize;
 
-use super::summary::{AGGREGATE_ID, CREATED_AT, EVENT_TYPE, LAST_ERROR, STATUS};
+use super::summary::{
+    AGGREGATE_ID, AGGREGATE_TYPE, CREATED_AT, EVENT_ID, EVENT_TYPE, LAST_ERROR, SCHEMA_VERSION, STATUS,
+};
+use outboxd_event::jetstream::subject::{self, SubjectFields, SubjectTemplate};
 use outboxd_event::{Millis, Seq};
 use outboxd_relay::webhook::event_state::{EventState, EventStatus};
 use outboxd_relay::webhook::settings::matches_event_type;
-use outboxd_store::outbox::rows::timestamp;
+use outboxd_store::outbox::rows::{integer, timestamp};
 use outboxd_store::sqlite::values::text;
 
 /// The states by which events can be selected.
@@ -37,6 +40,28 @@ impl StatusFilter {
     }
 }
 
+/// Selects events by the subject that they would be published to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SubjectFilter {
+    pub pattern: String,
+    pub template: SubjectTemplate,
+    pub source: String,
+}
+
+impl SubjectFilter {
+    fn matches(&self, row: &Row<'_>) -> rusqlite::Result<bool> {
+        let fields = SubjectFields {
+            aggregate_type: &text(row, AGGREGATE_TYPE)?,
+            aggregate_id: &text(row, AGGREGATE_ID)?,
+            event_type: &text(row, EVENT_TYPE)?,
+            event_id: &text(row, EVENT_ID)?,
+            schema_version: integer(row, SCHEMA_VERSION)?.unwrap_or(0),
+            source: &self.source,
+        };
+        Ok(self.template.render(&fields).is_ok_and(|rendered| subject::matches(&self.pattern, &rendered)))
+    }
+}
+
 /// Selects the events to list. An event must match every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventFilter {
@@ -47,6 +72,7 @@ pub struct EventFilter {
     pub aggregate_id: Option<String>,
     /// Patterns for [`matches_event_type`], of which one must match. Without any, every type is selected.
     pub event_types: Vec<String>,
+    pub subject: Option<SubjectFilter>,
     /// Created at or after this time.
     pub created_since: Option<Millis>,
     /// Created before this time.
@@ -63,17 +89,27 @@ impl EventFilter {
         self.status.is_some_and(StatusFilter::is_oldest_first)
     }
 
+    /// Returns the `seq` after which the list begins, in its order.
+    pub(super) fn cursor(&self) -> Seq {
+        self.after.unwrap_or(if self.is_oldest_first() { Seq::MIN } else { Seq::MAX })
+    }
+
     pub(super) fn matches_type(&self, event_type: &str) -> bool {
         self.event_types.is_empty() || matches_event_type(&self.event_types, event_type)
     }
 
-    /// Tests the type, the aggregate id and the creation time of a row.
+    /// Tests the type, the aggregate id, the subject and the creation time of a row.
     pub(super) fn matches_content(&self, row: &Row<'_>) -> rusqlite::Result<bool> {
         if !self.event_types.is_empty() && !self.matches_type(&text(row, EVENT_TYPE)?) {
             return Ok(false);
         }
         if let Some(id) = &self.aggregate_id
             && *id != text(row, AGGREGATE_ID)?
+        {
+            return Ok(false);
+        }
+        if let Some(subject) = &self.subject
+            && !subject.matches(row)?
         {
             return Ok(false);
         }

@@ -3,7 +3,7 @@
 //! Types and times are not indexed, and times need not grow with `seq`, so a search may have to scan every event.
 //! SQLite filters only on indexed columns. The rest is filtered here, row by row, so that the position is always known.
 
-use rusqlite::types::ToSql;
+use rusqlite::types::{Null, ToSql};
 use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -33,13 +33,47 @@ pub fn find(conn: &Connection, filter: &EventFilter, limit: u32) -> Result<Vec<E
     search(conn, filter, limit, || false).map(|(lines, _)| lines)
 }
 
-/// Like [`find`], but `last_error` has the errors of all destinations, unless the filter names a webhook.
-pub fn find_with_all_errors(conn: &Connection, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>> {
-    let mut lines = find(conn, filter, limit)?;
-    if filter.webhook.is_none() {
-        webhook_search::add_errors(conn, &mut lines)?;
+/// Adds the errors of all destinations to `last_error`, unless the filter names a webhook.
+pub fn add_all_errors(conn: &Connection, filter: &EventFilter, lines: &mut [EventSummary]) -> Result<()> {
+    if filter.webhook.is_none() { webhook_search::add_errors(conn, lines) } else { Ok(()) }
+}
+
+/// Returns the events among which a search finds its matches, in list order, if it would have to sort them.
+pub(super) fn sorted_candidates(conn: &Connection, filter: &EventFilter) -> Result<Option<Vec<Seq>>> {
+    let is_by_failure = filter.status == Some(StatusFilter::Failed) && filter.webhook.is_none();
+    if filter.aggregate.is_none() && !is_by_failure {
+        return Ok(None);
+    }
+    // At a webhook, the stored status does not narrow the candidates.
+    let stored_status = filter.status.filter(|_| filter.webhook.is_none());
+    let (comparison, order) = direction(filter);
+    let rows = indexed_rows(stored_status, filter.aggregate.is_some());
+    let sql = format!("SELECT seq FROM {rows} AND +seq {comparison} ?3 ORDER BY +seq {order}");
+    let cursor = filter.cursor();
+    let aggregate = stored_aggregate(conn, filter)?;
+    let mut values: Vec<&dyn ToSql> = vec![&Null, &Null, &cursor];
+    values.extend(aggregate.iter().flatten().map(|text| text as &dyn ToSql));
+    conn.fetch_all(&sql, values.as_slice(), |row| row.get(0)).map(Some).step(STEP)
+}
+
+/// Returns the matches among some of the [`sorted_candidates`].
+pub(super) fn find_among(conn: &Connection, filter: &EventFilter, candidates: &[Seq]) -> Result<Vec<EventSummary>> {
+    let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(STEP)?;
+    let mut webhook = filter.webhook.as_deref().map(|name| WebhookView::read(conn, name)).transpose()?;
+    let mut statement =
+        conn.prepare_cached(&format!("SELECT {COLUMNS} FROM outbox_events WHERE seq = ?1")).step(STEP)?;
+    let mut lines = Vec::new();
+    for seq in candidates {
+        let mut rows = statement.query([seq]).step(STEP)?;
+        if let Some(row) = rows.next().step(STEP)? {
+            lines.extend(select(filter, webhook.as_mut(), row)?);
+        }
     }
     Ok(lines)
+}
+
+fn stored_aggregate(conn: &Connection, filter: &EventFilter) -> Result<Option<[StoredText; 2]>> {
+    filter.aggregate.as_ref().map(|(kind, id)| StoredText::aggregate(conn, kind, id)).transpose().step(STEP)
 }
 
 /// Reads up to `limit` events after `after`, oldest first. Returns those that match `filter`, whose own `after` is
@@ -90,10 +124,9 @@ pub(super) fn search(
         Some(_) => webhook_search::sources(filter).iter().map(|source| (*source).to_owned()).collect(),
         None => vec![source(filter)],
     };
-    let cursor = filter.after.unwrap_or(if filter.is_oldest_first() { Seq::MIN } else { Seq::MAX });
+    let cursor = filter.cursor();
     let position = webhook.as_ref().map(WebhookView::position);
-    let aggregate = filter.aggregate.as_ref().map(|(kind, id)| StoredText::aggregate(conn, kind, id));
-    let aggregate = aggregate.transpose().step(STEP)?;
+    let aggregate = stored_aggregate(conn, filter)?;
     let mut values: Vec<&dyn ToSql> = vec![&filter.webhook, &position, &cursor];
     values.extend(aggregate.iter().flatten().map(|text| text as &dyn ToSql));
     if is_by_id {
@@ -132,24 +165,28 @@ fn select(filter: &EventFilter, webhook: Option<&mut WebhookView<'_>>, row: &Row
 /// Returns the end of a query that yields candidates in list order. `?3` is the cursor, and `?4` and `?5` are the
 /// aggregate.
 fn source(filter: &EventFilter) -> String {
-    let mut from = String::from(match filter.status {
-        // The literal lets SQLite use the partial index.
-        Some(StatusFilter::Failed) => "outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'",
-        Some(StatusFilter::Pending | StatusFilter::Retrying) if filter.aggregate.is_none() => {
-            "outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'"
-        }
-        _ => "outbox_events WHERE 1",
-    });
+    let from = indexed_rows(filter.status, filter.aggregate.is_some());
     let (comparison, order) = direction(filter);
-    if filter.aggregate.is_some() {
-        from += " AND aggregate_type = ?4 AND aggregate_id = ?5";
-    }
     if filter.status == Some(StatusFilter::Failed) || filter.aggregate.is_some() {
         // Neither index is ordered by `seq`. Sorting only the `seq` values is faster than sorting whole rows.
         format!("outbox_events WHERE seq IN (SELECT seq FROM {from} AND +seq {comparison} ?3) ORDER BY seq {order}")
     } else {
         format!("{from} AND seq {comparison} ?3 ORDER BY seq {order}")
     }
+}
+
+/// Returns the table and the conditions that an index can answer. `?4` and `?5` are the aggregate.
+fn indexed_rows(status: Option<StatusFilter>, has_aggregate: bool) -> String {
+    let rows = match status {
+        // The literal lets SQLite use the partial index.
+        Some(StatusFilter::Failed) => "outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'",
+        Some(StatusFilter::Pending | StatusFilter::Retrying) if !has_aggregate => {
+            "outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'"
+        }
+        _ => "outbox_events WHERE 1",
+    };
+    let aggregate = if has_aggregate { " AND aggregate_type = ?4 AND aggregate_id = ?5" } else { "" };
+    format!("{rows}{aggregate}")
 }
 
 /// Like [`source`], where `?4` is the id of an aggregate of any type. The index begins with the type, so the query steps

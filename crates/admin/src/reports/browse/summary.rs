@@ -8,6 +8,7 @@ use super::finishes::ResolvedState;
 use outboxd_event::Seq;
 use outboxd_relay::webhook::event_state::EventStatus;
 use outboxd_relay::webhook::store::outcomes::DeliveryOutcome;
+use outboxd_store::outbox::replay::is_erased;
 use outboxd_store::outbox::rows::integer;
 use outboxd_store::sqlite::values::{optional_text, text};
 
@@ -36,29 +37,38 @@ pub struct EventSummary {
     pub stream: Option<String>,
     pub stream_seq: Option<i64>,
     pub last_error: Option<String>,
+    #[serde(skip)]
+    pub payload_bytes: u64,
+    #[serde(skip)]
+    pub is_erased: bool,
 }
 
 /// The columns that [`EventSummary::read`] reads, in order.
-pub(super) const COLUMNS: &str =
+pub(super) const COLUMNS: &str = concat!(
     "seq, event_id, aggregate_type, aggregate_id, aggregate_version, event_type, status, attempt_count,
-    created_at, available_at, published_at, stream, stream_seq, last_error";
+    created_at, available_at, published_at, stream, stream_seq, last_error, schema_version, octet_length(payload_json), ",
+    is_erased!()
+);
 
 /// Indexes into [`COLUMNS`].
 pub(super) const SEQ: usize = 0;
 pub(super) const EVENT_ID: usize = 1;
+pub(super) const AGGREGATE_TYPE: usize = 2;
 pub(super) const AGGREGATE_ID: usize = 3;
 pub(super) const EVENT_TYPE: usize = 5;
 pub(super) const STATUS: usize = 6;
 pub(super) const CREATED_AT: usize = 8;
 pub(super) const LAST_ERROR: usize = 13;
+pub(super) const SCHEMA_VERSION: usize = 14;
+pub(super) const PAYLOAD_BYTES: usize = 15;
 
 impl EventSummary {
     pub(super) fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
         Ok(Self {
             seq: row.get(SEQ)?,
             event_id: text(row, EVENT_ID)?.into_owned(),
-            aggregate_type: text(row, 2)?.into_owned(),
-            aggregate_id: text(row, 3)?.into_owned(),
+            aggregate_type: text(row, AGGREGATE_TYPE)?.into_owned(),
+            aggregate_id: text(row, AGGREGATE_ID)?.into_owned(),
             aggregate_version: integer(row, 4)?.unwrap_or(0),
             event_type: text(row, EVENT_TYPE)?.into_owned(),
             status: row.get(STATUS)?,
@@ -71,6 +81,8 @@ impl EventSummary {
             stream: optional_text(row, 11)?,
             stream_seq: integer(row, 12)?,
             last_error: optional_text(row, LAST_ERROR)?,
+            payload_bytes: integer(row, PAYLOAD_BYTES)?.unwrap_or(0).unsigned_abs(),
+            is_erased: row.get(16)?,
         })
     }
 

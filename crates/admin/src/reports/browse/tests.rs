@@ -160,3 +160,48 @@ fn following_the_outbox_passes_events_that_do_not_match() {
     assert_eq!(follow(3), (vec!["b1".to_owned()], 4));
     assert_eq!(follow(4), (vec![], 4));
 }
+
+/// Adds `events` failed events of the aggregate `c`.
+fn add_failed(conn: &Connection, events: usize) {
+    const SQL: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1)
+        INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
+            payload_json) SELECT 'c' || i, 'asset', 'c', i, 'asset.moved', 1, '{}' FROM n";
+    conn.execute(SQL, [events as i64]).unwrap();
+    conn.execute("UPDATE outbox_events SET status = 'failed', last_error = 'no' WHERE aggregate_id = 'c'", []).unwrap();
+}
+
+#[test]
+fn pages_have_the_events_of_one_search_apart_from_those_that_have_changed() {
+    let (_dir, conn) = outbox();
+    add_failed(&conn, pages::PAGE + 2);
+    let failed = EventFilter { status: Some(StatusFilter::Failed), ..EventFilter::default() };
+    let of_c = EventFilter { aggregate: Some(("asset".into(), "c".into())), ..EventFilter::default() };
+    let rest = |mut pages: EventPages| {
+        let mut events = Vec::new();
+        while !pages.is_finished() {
+            events.extend(pages.read(&conn).unwrap());
+        }
+        events
+    };
+    for filter in [EventFilter::default(), failed.clone(), of_c] {
+        for limit in [0, 2, pages::PAGE + 1, 2 * pages::PAGE] {
+            let listed = rest(EventPages::new(&conn, filter.clone(), limit).unwrap());
+            assert!(listed == find(&conn, &filter, limit as u32).unwrap(), "{filter:?}, {limit}");
+        }
+    }
+
+    let mut pages = EventPages::new(&conn, failed, usize::MAX).unwrap();
+    assert_eq!(pages.read(&conn).unwrap().len(), pages::PAGE);
+    conn.execute("UPDATE outbox_events SET status = 'pending' WHERE event_id = 'c5001'", []).unwrap();
+    assert_eq!(Vec::from_iter(rest(pages).into_iter().map(|event| event.event_id)), ["c5000", "c5002"]);
+}
+
+#[test]
+fn limit_counts_only_the_events_with_the_subject() {
+    let (_dir, conn) = outbox();
+    let template =
+        outboxd_event::jetstream::subject::SubjectTemplate::parse("e.{source}.{aggregate_id}.{schema_version}");
+    let subject = SubjectFilter { pattern: "e.shop.a.1".into(), template: template.unwrap(), source: "shop".into() };
+    let found = find(&conn, &EventFilter { subject: Some(subject), ..EventFilter::default() }, 2).unwrap();
+    assert_eq!(Vec::from_iter(found.into_iter().map(|event| event.event_id)), ["a3", "a2"]);
+}
