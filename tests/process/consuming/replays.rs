@@ -129,7 +129,7 @@ fn daemon_fetches_only_the_messages_of_a_rare_aggregate() {
     let mut node = billing(&world, |_| ());
     let link = Link::start(world.nats.port(), Line::FAST).expect("start link");
     set_handler(&mut node, "order.*", RECORD);
-    node.set("nats.urls", vec![link.url()]).start().expect("start daemon");
+    node.set("relay.enabled", false).set("nats.urls", vec![link.url()]).start().expect("start daemon");
     let ids = Vec::from_iter((1..=EVENTS).map(|n| format!("{}{n}", if n % 50 == 1 { "a" } else { "b" })));
     let message =
         |id: &String| ("events.order".to_owned(), b"NATS/1.0\r\n\r\n".to_vec(), body(id, PADDING).into_bytes());
