@@ -148,6 +148,12 @@ impl JetStream {
         let _ = self.shared.send(SessionCommand::Reconnect(generation));
     }
 
+    /// Keeps later lookups from relying on the acks so far. Must be called before lost events are requeued.
+    pub(crate) fn forget_acks(&self) {
+        // The next session starts without acks.
+        let _ = self.shared.send(SessionCommand::ForgetAcks);
+    }
+
     /// Returns `stream.refill` of the connection that is in use.
     pub(crate) fn may_refill(&self) -> bool {
         self.shared.slot().may_refill

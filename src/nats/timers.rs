@@ -107,6 +107,8 @@ pub(super) const MAX_SUSPENSION: Duration = Duration::from_secs(60);
 pub(super) const TEMPORARY_CONSUMER_TTL: Duration = Duration::from_secs(15);
 /// How often a long lookup logs its progress and notes the end of the stream.
 pub(super) const LOOKUP_PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
+/// How long the lookup of a refill waits for the acks of the stream's latest messages, before it reads those messages.
+pub(super) const LOOKUP_ACKS_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a lookup tries the expected subjects before its scan.
 pub(super) const LOOKUP_SUBJECTS_TIMEOUT: Duration = Duration::from_secs(5);
 /// An index that was not used for this long is verified like that of an earlier connection.

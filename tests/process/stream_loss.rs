@@ -98,6 +98,23 @@ fn lost_events_precede_pending_ones_and_spare_webhooks() {
 }
 
 #[test]
+fn refill_does_not_read_its_own_messages_back() {
+    const EVENTS: usize = 8_000;
+    let mut site = Site::start(World::new(), 0, |_| ());
+    site.events = EventGenerator::new("many", 800);
+    site.publish(EVENTS);
+    let replies = site.world.client().subscribe("_INBOX.>").expect("subscribe");
+    site.world.client().delete_stream("EVENTS").expect("delete stream");
+    site.publish(1);
+    await_messages(&site.world, site.committed);
+    // Of all replies, only the messages that are read have distinct ids.
+    let read_back = replies.count().saturating_sub(replies.duplicates());
+    assert!(read_back < EVENTS / 4, "{read_back} messages were read back");
+    drop(replies);
+    site.assert_repaired();
+}
+
+#[test]
 fn stream_that_is_deleted_under_load_is_refilled_in_order_despite_a_kill() {
     let mut site = Site::start(World::new(), 600, |_| ());
     site.commit(600);

@@ -95,6 +95,9 @@ impl JobRunner {
                  newer events"
             );
         }
+        if let WriteJob::RecordLoss { .. } = job {
+            self.broker.forget_acks();
+        }
         let kind = match job {
             WriteJob::PollLeases { .. } | WriteJob::RecordStream { .. } | WriteJob::ConfirmAll { .. } => {
                 JobKind::Leadership

@@ -38,6 +38,8 @@ impl PublishSession {
             let last = self.checks.last();
             self.no_responders.entry(id).or_insert(last);
             self.checks.request();
+            // A stream that accepts nothing may be filling from a backup.
+            self.read_context.own_acks.forget();
             return;
         }
         let Some(ack) = ack else {
@@ -79,6 +81,7 @@ impl PublishSession {
                 self.checks.request();
             }
             self.validator.stored(count, seq);
+            self.read_context.own_acks.record(seq, count);
         }
         if self.upload.is_some_and(|upload| upload.id == id) {
             self.read_context.failed_reads.record_slow_message(seq, now.into_std());

@@ -56,6 +56,8 @@ pub(in crate::nats) enum SessionCommand {
     },
     LookUp(Vec<LookupRequest>, oneshot::Sender<Result<LookupResponse, LookupError>>),
     CheckStream,
+    /// Events are about to be requeued, so lookups must not rely on the acks so far.
+    ForgetAcks,
     /// The stream has lost events since the connection of this generation began.
     Reconnect(u64),
     ThrottleBacklogs,
@@ -306,6 +308,7 @@ impl PublishSession {
         self.recheck_limits(now, &inputs.events);
         self.pipeline.flush();
         self.report_stream_end();
+        self.read_context.own_acks.announce(!self.pipeline.is_empty());
         let deadline = self.drain_deadline?;
         let is_done = self.pipeline.is_empty() && inputs.commands.is_empty();
         let end = if inputs.drain.is_cancelled() { SessionEnd::Stopped } else { SessionEnd::Reconnect };
@@ -384,7 +387,11 @@ impl PublishSession {
                 });
             }
             SessionCommand::ThrottleBacklogs => self.pipeline.throttle.engage(Instant::now()),
-            SessionCommand::CheckStream => self.checks.request(),
+            SessionCommand::CheckStream => {
+                self.read_context.own_acks.forget();
+                self.checks.request();
+            }
+            SessionCommand::ForgetAcks => self.read_context.own_acks.forget(),
             SessionCommand::Reconnect(generation) if self.reporter.generation == generation => {
                 self.start_draining(&format!(
                     "stream {} may have lost events; reconnecting",

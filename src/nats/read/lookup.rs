@@ -19,7 +19,8 @@ use outboxd_event::jetstream::ack::MessageComparison;
 use outboxd_event::jetstream::head::MessageHead;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::search::{
-    MessageLocation, SearchIndex, SearchStep, StoredAt, StreamEnd, StreamSearch, is_worth_skipping,
+    AckedRanges, MessageLocation, SearchIndex, SearchStep, StoredAt, StreamEnd, StreamSearch, is_worth_skipping,
+    may_skip_acked,
 };
 use outboxd_event::{Millis, time};
 
@@ -142,12 +143,20 @@ pub(super) async fn search(
     }
     let lookups = context.lookups.clone();
     // Taken before STREAM.INFO, because a concurrent lookup may read beyond the end that it reports.
-    let highest = lookups.highest();
+    let highest = lookups.highest().max(context.own_acks.read(AckedRanges::highest));
     let asked_at = lookups.now();
     let reader = StreamReader::open(context).await?;
     let created = &reader.info.created;
     let last = reader.info.state.last_seq;
-    let index = lookups.index(created, last < highest, requests);
+    let was_truncated = last < highest;
+    let own_acks = &reader.context.own_acks;
+    if was_truncated {
+        own_acks.forget();
+    }
+    let index = lookups.index(created, was_truncated, requests);
+    if may_skip_acked(requests) {
+        own_acks.catch_up(created, last).await;
+    }
     verify(&reader, &index).await?;
     record_end(&mut index.lock(), &reader.info, asked_at);
     let mut search = StreamSearch::new(created, last, requests).started_at(asked_at);
@@ -193,7 +202,7 @@ async fn run(
     loop {
         let guard = lookups.scan_lock.lock().await;
         lookups.mark_used();
-        let step = search.step(&index.lock());
+        let step = reader.context.own_acks.read(|acked| search.step(&index.lock(), acked));
         match step {
             SearchStep::Done => return Ok(()),
             SearchStep::Fetch(locations) => {

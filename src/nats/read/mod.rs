@@ -22,6 +22,7 @@ mod id_index;
 pub(crate) mod lookup;
 pub(crate) mod lost_acks;
 mod lost_responses;
+mod own_acks;
 mod page;
 pub(crate) mod reverse_scan;
 mod route;
@@ -47,6 +48,7 @@ pub(super) use failed_reads::FailedReads;
 use failed_reads::ReadTarget;
 use history::ReadHistory;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use own_acks::OwnAcks;
 use page::{ALL_SUBJECTS, PageRead, PageSize};
 pub(super) use page::{StreamEntry, msg_id};
 use route::ReadRoute;
@@ -86,6 +88,7 @@ pub(super) struct ReadContext {
     /// The settings for opening a second connection.
     pub(super) nats: Nats,
     lookups: Arc<LookupState>,
+    pub(super) own_acks: OwnAcks,
     recent_ids: lost_acks::RecentIds,
     pool: SharedConnection,
     /// Held while a large message is read on a connection of its own.
@@ -102,8 +105,8 @@ impl ReadContext {
 
     /// Creates the context of a connection that replaces others, with their failed reads and their lookups.
     pub(super) fn succeeding(api: Api, nats: Nats, failed_reads: FailedReads, lookups: Arc<LookupState>) -> Arc<Self> {
-        let (recent_ids, pool, slow_read, history, info) = Default::default();
-        Arc::new(Self { api, nats, lookups, recent_ids, pool, slow_read, history, failed_reads, info })
+        let (own_acks, recent_ids, pool, slow_read, history, info) = Default::default();
+        Arc::new(Self { api, nats, lookups, own_acks, recent_ids, pool, slow_read, history, failed_reads, info })
     }
 }
 

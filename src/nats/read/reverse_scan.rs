@@ -6,6 +6,7 @@
 //! sequences, which grow while they are nearly empty.
 
 use std::ops::RangeInclusive;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::nats::JetStream;
 use crate::nats::api::{RequestError, none_if_missing};
@@ -15,6 +16,7 @@ use crate::nats::read::{ReadContext, StreamReader};
 use outboxd_event::jetstream::error_codes::STREAM_NOT_FOUND;
 use outboxd_event::jetstream::stored_event::{StoredEvent, StoredEventPage};
 use outboxd_event::jetstream::subject::matches;
+use outboxd_event::{Millis, time};
 
 /// The number of sequences in the first page. It is small because the newest message usually shows that the database is
 /// up to date. Later pages grow up to the maximum.
@@ -33,6 +35,8 @@ pub(crate) struct ReverseScan {
     /// The subjects to read, starting with those in use now. Empty to read everything.
     filters: Vec<String>,
     stage: Stage,
+    /// The server's clock minus ours. Unknown while the reader's `STREAM.INFO` may be a few seconds old.
+    clock_offset: Option<Millis>,
 }
 
 /// The progress of a scan with filters.
@@ -84,10 +88,19 @@ fn can_filter(reader: &StreamReader) -> bool {
     reader.info.config.subject_transform.is_none()
 }
 
+/// Returns the server's clock minus ours, given a reader that was just opened. Old servers do not report their time.
+fn clock_offset(reader: &StreamReader) -> Millis {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = Millis::try_from(since_epoch.as_millis()).unwrap_or(Millis::MAX);
+    time::parse(&reader.info.ts).map_or(0, |server_time| server_time.saturating_sub(now))
+}
+
 impl ReverseScan {
     fn new(reader: StreamReader, filters: Vec<String>) -> Self {
         let filters = if can_filter(&reader) { filters } else { Vec::new() };
-        Self { last: reader.info.state.last_seq, reader, page_len: FIRST_PAGE_LEN, filters, stage: Stage::Newest }
+        let clock_offset = filters.is_empty().then(|| clock_offset(&reader));
+        let last = reader.info.state.last_seq;
+        Self { last, reader, page_len: FIRST_PAGE_LEN, filters, stage: Stage::Newest, clock_offset }
     }
 
     /// Starts a scan of another stream in the same domain. Returns `None` if it does not exist.
@@ -135,11 +148,14 @@ impl ReverseScan {
             }
             Stage::Shared { count } => self.filtered_page(count, self.filters.len(), source).await?,
         };
-        Ok(StoredEventPage { stream_created: self.reader.info.created.clone(), events, is_last })
+        let stream = self.stream().to_owned();
+        let stream_created = self.reader.info.created.clone();
+        Ok(StoredEventPage { stream, stream_created, clock_offset: self.clock_offset, events, is_last })
     }
 
     async fn refresh(&mut self) -> Result<(), RequestError> {
         self.reader = StreamReader::open(self.reader.context.clone()).await?;
+        self.clock_offset = Some(clock_offset(&self.reader));
         self.last = self.last.min(self.reader.info.state.last_seq);
         Ok(())
     }

@@ -7,11 +7,12 @@
 //!
 //! The caller reads the stream from [`StreamSearch::next`] on, passes the messages to [`StreamSearch::compare`] and
 //! reports its progress with [`StreamSearch::advance`]. A [`SearchIndex`] lets several searches share one pass over the
-//! stream.
+//! stream, and [`AckedRanges`] keeps a refill from reading its own messages.
 //!
 //! If others publish faster than the link reads, each search up to the newest message is longer than the last. A request
 //! can therefore let the search end where the stream ended at an earlier time, such as when its message could last arrive.
 
+mod acked;
 mod index;
 mod skip;
 #[cfg(test)]
@@ -25,6 +26,7 @@ use crate::Millis;
 use crate::jetstream::ack::payload_difference;
 use crate::jetstream::types::{LookupRequest, LookupResult};
 
+pub use acked::{AckedRanges, may_skip_acked};
 pub use index::{MessageLocation, SearchIndex, StoredAt, StreamEnd};
 pub use skip::{Skip, is_worth_skipping};
 
@@ -68,6 +70,8 @@ pub struct StreamSearch<'a> {
     remaining: HashMap<&'a str, Vec<usize>>,
     /// Nothing below this sequence remains to be read.
     cursor: u64,
+    /// The first sequence that was skipped because an ack has named it.
+    first_acked: Option<u64>,
     /// Sequences with a requested ID that need not be read again.
     compared: HashSet<u64>,
     results: Vec<LookupResult>,
@@ -105,6 +109,7 @@ impl<'a> StreamSearch<'a> {
             skipped,
             remaining,
             cursor: 1,
+            first_acked: None,
             compared: HashSet::new(),
             results,
         }
@@ -174,10 +179,14 @@ impl<'a> StreamSearch<'a> {
         subjects
     }
 
-    /// Decides what to read next, skipping what the index covers.
-    pub fn step(&mut self, index: &SearchIndex) -> SearchStep {
+    /// Decides what to read next, skipping what the index covers. If the requests allow it, the acked sequences are
+    /// skipped too.
+    pub fn step(&mut self, index: &SearchIndex, acked: &AckedRanges) -> SearchStep {
+        let none = AckedRanges::default();
+        let may_skip = may_skip_acked(self.requests) && acked.describes(&self.created);
+        let acked = if may_skip { acked } else { &none };
         let mut candidates: Vec<MessageLocation> = self.remaining.keys().flat_map(|id| index.locations(id)).collect();
-        candidates.extend(self.former_locations(index));
+        candidates.extend(self.former_locations(index, acked));
         candidates.retain(|location| !self.compared.contains(&location.stream_seq));
         if !candidates.is_empty() {
             return SearchStep::Fetch(candidates);
@@ -185,23 +194,30 @@ impl<'a> StreamSearch<'a> {
         let early_end = self.earliest_end_at.and_then(|at| index.first_seq_after(at));
         let last = early_end.map_or(self.last_seq, |end| end.min(self.last_seq));
         while let Some(gap) = self.next().and_then(|next| index.first_gap(next, last)) {
-            self.advance(*gap.start());
+            let start = *gap.start();
+            self.advance(start);
             // The gap may start in a range that is skipped.
-            if self.next() == Some(*gap.start()) {
-                return SearchStep::Scan(gap);
+            if self.next() != Some(start) {
+                continue;
             }
+            let Some(end) = acked.end_of_range(start) else { return SearchStep::Scan(acked.shorten(gap)) };
+            self.first_acked.get_or_insert(start);
+            self.advance(end);
         }
         SearchStep::Done
     }
 
-    /// Returns the former locations of lost events that neither the scan nor the index covers.
-    fn former_locations(&self, index: &SearchIndex) -> Vec<MessageLocation> {
+    /// Returns the former locations of lost events that neither the scan, the index nor an ack covers.
+    fn former_locations(&self, index: &SearchIndex, acked: &AckedRanges) -> Vec<MessageLocation> {
         let mut locations = Vec::new();
         for position in self.remaining_positions() {
             let request = &self.requests[position];
             let former = request.refill.iter().flat_map(|refill| &refill.locations);
             for stream_seq in former.map(|location| location.stream_seq) {
-                if self.skipped[position].contains(&stream_seq) && index.first_gap(stream_seq, stream_seq).is_some() {
+                let is_unknown = self.skipped[position].contains(&stream_seq)
+                    && acked.end_of_range(stream_seq).is_none()
+                    && index.first_gap(stream_seq, stream_seq).is_some();
+                if is_unknown {
                     locations.push(MessageLocation { stream_seq, size: request.payload.len() + HEADER_BYTES });
                 }
             }
@@ -211,10 +227,12 @@ impl<'a> StreamSearch<'a> {
 
     /// Saves the progress of an unfinished search, so that it survives when the index runs out of room.
     pub fn suspend(&self, index: &mut SearchIndex) {
+        // The next search for these messages may not be allowed to rely on acks.
+        let read_until = self.first_acked.unwrap_or(self.cursor);
         for position in self.remaining_positions().filter(|position| self.results[*position] == LookupResult::Missing) {
             index.save_absence(
                 &self.requests[position].msg_id,
-                self.first_seqs[position]..self.starts[position].max(self.cursor),
+                self.first_seqs[position]..self.starts[position].max(read_until),
             );
         }
     }

@@ -25,8 +25,11 @@ pub struct StoredEvent {
 /// One page of a reverse scan of the stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredEventPage {
-    /// The creation time of the stream.
+    /// The name and the creation time of the stream.
+    pub stream: String,
     pub stream_created: String,
+    /// The server's clock minus ours, if it is known.
+    pub clock_offset: Option<Millis>,
     pub events: Vec<StoredEvent>,
     /// Whether the scan has reached the start of the stream.
     pub is_last: bool,

@@ -179,6 +179,9 @@ pub struct EarlierAttempts {
     /// The first attempt after a lookup that has ruled out all earlier ones. Its lower bound applies if the stream is
     /// provably still the one that was searched then.
     pub restart: Option<RecentAttempt>,
+    /// A stream has lost the event, and it has not been sent since it was requeued. The search may then skip the
+    /// [acked sequences](crate::jetstream::search::AckedRanges).
+    pub is_unsent_refill: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

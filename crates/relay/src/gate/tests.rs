@@ -87,7 +87,7 @@ impl Harness {
                     ..OutboxState::default()
                 })),
                 Job::Read(ReadJob::Sample { .. }) => CheckInput::Sampled(Vec::new()),
-                Job::Read(ReadJob::Page { .. }) => CheckInput::PageRead(Vec::new()),
+                Job::Read(ReadJob::Page { .. }) => CheckInput::PageRead { page: Vec::new(), published_rows: 0 },
                 Job::ReadHead => CheckInput::HeadRead(StreamHead {
                     created: "then".into(),
                     last_seq: self.last_seq,

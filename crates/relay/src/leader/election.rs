@@ -492,7 +492,7 @@ impl LeaderElection {
     fn on_modified_read(&mut self, epoch: Epoch, modified: Vec<ModifiedAggregate>) {
         let Some(last_id) = modified.last().map(|last| last.id) else { return self.end_modified_scan() };
         let keys: Vec<_> = modified.into_iter().map(|modified| modified.key).collect();
-        self.broadcast(|| PublisherInput::AggregatesModified(keys.clone()));
+        self.broadcast(|| PublisherInput::AggregatesModified { keys: keys.clone(), last_id });
         self.notify_webhooks(|| Notice::Modified(keys.into()));
         self.write(LeaderJob::ReadModified(epoch, last_id));
     }

@@ -122,7 +122,9 @@ impl AttemptLog {
         let recent_age = elapsed(first.at, time.now).filter(|age| *age < time.duplicate_window / 2);
         let restart_age = attempts.restarted_at.and_then(|at| elapsed(at, time.monotonic));
         let with_age = |age| RecentAttempt { first, age };
-        EarlierAttempts { max_lag, recent: recent_age.map(with_age), restart: restart_age.map(with_age) }
+        let recent = recent_age.map(with_age);
+        let restart = restart_age.map(with_age);
+        EarlierAttempts { max_lag, recent, restart, is_unsent_refill: false }
     }
 
     pub(super) fn is_empty(&self) -> bool {

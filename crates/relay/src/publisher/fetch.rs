@@ -24,7 +24,7 @@ use crate::publisher::settings::millis;
 use crate::publisher::state_machine::{DATABASE_RETRY_DELAY, PublisherEffect, PublisherStateMachine, StepContext};
 use outboxd_event::{AggregateKey, Millis, Seq};
 use outboxd_store::outbox::lease::{Fenced, LeaseGrant, LeaseRequest};
-use outboxd_store::outbox::rows::{PendingRow, ReadAhead, ReadScope, RowLookup};
+use outboxd_store::outbox::rows::{PendingRow, ReadAhead, ReadScope, ReloadedAggregate, RowLookup};
 use outboxd_store::outbox::version_order::OrderCheck;
 use outboxd_store::sqlite::error::{Result, StoreError};
 
@@ -86,6 +86,13 @@ impl Fetcher {
         if std::mem::take(&mut self.at_end) {
             self.lingers_until = now + linger;
         }
+    }
+
+    /// Records that the cursor was rewound after modifications. Rows may have become pending between those that the
+    /// order check has seen.
+    pub(super) fn on_rewound(&mut self) {
+        self.at_end = false;
+        self.order_check = OrderCheck::default();
     }
 
     /// Applies a new `linger` setting to rows that are already waiting.
@@ -191,7 +198,8 @@ impl PublisherStateMachine {
     /// Returns the write that is expected to follow the next recording of results.
     pub(super) fn next_write(&self) -> NextWrite {
         let is_backlog = !self.fetcher.low_traffic && self.settings.max_rate.is_unlimited();
-        if is_backlog && self.fetcher.at_end && self.fetcher.is_idle() { NextWrite::Nothing } else { NextWrite::Lease }
+        let has_last_lease = (is_backlog && self.fetcher.at_end) || self.rewinder.waits_until().is_some();
+        if has_last_lease && self.fetcher.is_idle() { NextWrite::Nothing } else { NextWrite::Lease }
     }
 
     /// Reads and leases in a single job, under the open lease if possible.
@@ -257,7 +265,8 @@ impl PublisherStateMachine {
     /// Returns whether a read can start now. If not, no timer is set for rows that are due.
     pub(super) fn may_read(&self, now: Millis) -> bool {
         let is_failing = self.results.is_failing() || self.fetcher.backoff_deadline(now).is_some();
-        self.is_running() && self.fetcher.is_idle() && !is_failing && !self.is_full()
+        let awaits_rewind = self.rewinder.waits_until().is_some();
+        self.is_running() && self.fetcher.is_idle() && !is_failing && !awaits_rewind && !self.is_full()
     }
 
     /// Returns whether enough rows are in memory that reading must wait.
@@ -303,7 +312,7 @@ impl PublisherStateMachine {
         };
         self.outbox_generation = outbox_generation;
         for aggregate in reloaded {
-            self.queues.reload(&aggregate.key, aggregate.blocked_from, &aggregate.seqs, aggregate.more);
+            self.on_reloaded(&aggregate);
         }
         let mut to_lease = Vec::new();
         for (requested, row) in requested.iter().zip(rows) {
@@ -313,7 +322,7 @@ impl PublisherStateMachine {
                 }
                 RowLookup::Deferred => self.queues.request_again(requested, cx.now),
                 RowLookup::Pending(found) => {
-                    if self.queues.observe_modification(&found.event, found.modification_id) {
+                    if self.observe_modification(&found) {
                         self.queues.request_again(requested, cx.now);
                         continue;
                     }
@@ -335,6 +344,27 @@ impl PublisherStateMachine {
         }
     }
 
+    fn on_reloaded(&mut self, aggregate: &ReloadedAggregate) {
+        let ReloadedAggregate { key, blocked_from, seqs, more } = aggregate;
+        self.queues.reload(key, *blocked_from, seqs, *more);
+        if *more && blocked_from.is_none() {
+            self.rewinder.on_overflow(seqs.len());
+            if self.rewinder.is_due(self.queues.scheduled_rows()) {
+                // A rewind removes only stale queues.
+                self.queues.invalidate(key);
+            }
+        }
+    }
+
+    /// Returns whether the row reveals a new modification of its aggregate, and must therefore not be admitted.
+    fn observe_modification(&mut self, found: &PendingRow) -> bool {
+        let is_modified = self.queues.observe_modification(&found.event, found.modification_id);
+        if is_modified {
+            self.rewinder.on_modified(found.modification_id);
+        }
+        is_modified
+    }
+
     /// Offers the rows of a read ahead to the queues, and returns those that should be leased.
     fn admit(&mut self, ahead: ReadAhead, rewinds: u64, now: Millis) -> Vec<PendingRow> {
         if !self.queues.advance_cursor(ahead.cursor, rewinds) {
@@ -350,14 +380,25 @@ impl PublisherStateMachine {
             self.fetcher.lingers_until = now;
         }
         self.fetcher.low_traffic = !ahead.more && ahead.rows.len() < LOW_TRAFFIC_ROWS;
+        self.queues.cover_modifications(ahead.covered_modification);
         let mut rows = ahead.rows;
         rows.retain(|found| {
-            let is_modified = self.queues.observe_modification(&found.event, found.modification_id);
+            let is_modified = self.observe_modification(found);
             if found.may_be_displaced {
                 self.queues.observe_displaced(&found.event, found.blocked);
             }
-            !is_modified && self.queues.admit(&found.event, found.blocked, now) == Admission::Lease
+            if is_modified {
+                return false;
+            }
+            let admission = self.queues.admit(&found.event, found.blocked, now);
+            if matches!(admission, Admission::Blocked | Admission::Known) {
+                self.rewinder.on_wasted_row();
+            }
+            admission == Admission::Lease
         });
+        if !ahead.more {
+            self.queues.end_pass();
+        }
         self.fetcher.last_read_admitted_none = rows.is_empty();
         rows
     }

@@ -36,6 +36,7 @@
 //!
 //! - `attempts` remembers when the in-doubt rows were sent, which limits their lookups.
 //! - `batch_tuner` measures whether atomic batches are faster than pipelined messages.
+//! - `rewind` reads the outbox again from its start after many modifications.
 //! - `send_window` limits the bytes in flight to what the link carries.
 //! - `stream_position` tracks the last sequence of the stream.
 //! - `jobs` defines the database transactions.
@@ -67,6 +68,7 @@ mod leases;
 pub mod next_action;
 pub mod queues;
 mod result_buffer;
+mod rewind;
 mod send;
 mod send_window;
 pub mod settings;

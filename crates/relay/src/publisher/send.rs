@@ -26,6 +26,7 @@ use crate::publisher::send_window::{SendWindow, request_bytes, wire_bytes};
 use crate::publisher::state_machine::{PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::telemetry::{FailureCause, TelemetryEvent};
 use outboxd_event::jetstream::message;
+use outboxd_event::jetstream::search::may_skip_acked;
 use outboxd_event::jetstream::types::RequestId;
 use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_event::jetstream::types::{LookupRequest, Messages, PublishRequest, StreamCapabilities};
@@ -71,6 +72,7 @@ struct Lookups {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SearchKind {
     may_be_skipped: bool,
+    may_skip_acked: bool,
     has_large_event: bool,
 }
 
@@ -246,7 +248,8 @@ impl PublisherStateMachine {
                 let has_large_event = in_flight.rows.iter().any(LeasedEvent::is_large);
                 let lookups = self.build_lookups(request_id, cx);
                 let may_be_skipped = lookups.iter().all(|lookup| lookup.attempts.recent.is_some());
-                let search = searches.entry(SearchKind { may_be_skipped, has_large_event }).or_default();
+                let kind = SearchKind { may_be_skipped, may_skip_acked: may_skip_acked(&lookups), has_large_event };
+                let search = searches.entry(kind).or_default();
                 search.groups.push((request_id, lookups.len()));
                 search.lookups.extend(lookups);
                 continue;
@@ -379,6 +382,7 @@ impl PublisherStateMachine {
             let mut attempts = self.attempts.begin_lookup(&row.event, time);
             let is_too_late = row.lookup == LookupState::SkippedOn(in_flight.generation);
             attempts.recent.take_if(|_| is_too_late || !owns_connection);
+            attempts.is_unsent_refill = row.is_unsent_refill();
             lookups.push(LookupRequest { subjects, msg_id, payload, lower_bound, stream_created, refill, attempts });
         }
         lookups

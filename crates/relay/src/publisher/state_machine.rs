@@ -23,6 +23,7 @@ use crate::publisher::jobs::{
 use crate::publisher::leases::Leases;
 use crate::publisher::queues::AggregateQueues;
 use crate::publisher::result_buffer::ResultBuffer;
+use crate::publisher::rewind::Rewinder;
 use crate::publisher::send::SharedBatches;
 use crate::publisher::send_window::SendWindow;
 use crate::publisher::settings::{Partitioning, RelaySettings};
@@ -64,7 +65,8 @@ pub enum PublisherInput {
     /// The reply to [`PublisherEffect::LookUp`], together with its `groups`.
     LookupCompleted(Vec<(RequestId, usize)>, std::result::Result<LookupResponse, LookupError>),
     /// Rows of these aggregates were modified, possibly after being read. Aggregates of other publishers are ignored.
-    AggregatesModified(Vec<AggregateKey>),
+    /// `last_id` is the ID of the latest modification.
+    AggregatesModified { keys: Vec<AggregateKey>, last_id: i64 },
     /// Applies new settings. Requests in flight are not affected.
     Reconfigure(Arc<RelaySettings>),
     /// Pauses or resumes publishing.
@@ -109,7 +111,7 @@ pub enum PublisherEffect {
         lookups: Vec<LookupRequest>,
     },
     /// Check the stream's state now, because it may explain timeouts or rejections. There is no reply, but the
-    /// connection state changes if a problem is found.
+    /// connection state changes if a problem is found. Later lookups do not rely on earlier acks.
     CheckStream,
     /// An ack arrived. Raise [`PublisherEnv::last_ack`] to at least this time for all publishers of the relay.
     AdvanceLastAck(Millis),
@@ -171,6 +173,7 @@ pub struct PublisherStateMachine {
     /// The outbox generation as of the last read. If the database no longer matches it, all state here is invalid.
     pub(super) outbox_generation: OutboxGeneration,
     pub(super) fetcher: Fetcher,
+    pub(super) rewinder: Rewinder,
     pub(super) leases: Leases,
     pub(super) attempts: AttemptLog,
     pub(super) queues: AggregateQueues,
@@ -261,6 +264,7 @@ impl PublisherStateMachine {
             is_paused: paused,
             outbox_generation,
             fetcher: Fetcher::default(),
+            rewinder: Rewinder::default(),
             leases: Leases::default(),
             attempts: AttemptLog::default(),
             queues: AggregateQueues::new(settings.ordered, settings.block_on_failure),
@@ -310,7 +314,7 @@ impl PublisherStateMachine {
             PublisherInput::Released(result) => self.on_released(result, cx),
             PublisherInput::PublishCompleted(completions) => self.on_publish_completed(completions, cx),
             PublisherInput::LookupCompleted(groups, response) => self.on_lookup_completed(groups, response, cx),
-            PublisherInput::AggregatesModified(keys) => self.on_aggregates_modified(&keys, cx.now),
+            PublisherInput::AggregatesModified { keys, last_id } => self.on_aggregates_modified(&keys, last_id, cx.now),
             PublisherInput::Reconfigure(settings) => self.on_reconfigure(settings, cx.now),
             PublisherInput::SetPaused(paused) => self.is_paused = paused,
             PublisherInput::Drain if self.phase == Phase::Running => self.start_drain(),
@@ -392,6 +396,7 @@ impl PublisherStateMachine {
             if may_send && is_configured_stream && (probing || !self.health.is_stalled()) {
                 self.fill_window(capabilities, cx);
             }
+            self.maybe_rewind(cx.now);
             self.fetch(cx);
         } else {
             self.health.probe_now(cx.now);
@@ -425,6 +430,7 @@ impl PublisherStateMachine {
         self.leases.shift_deadlines(by, cx.now.saturating_add(self.settings.lease_millis() / 2));
         self.fetcher.expire_pending_lease();
         self.queues.repeat_lookups();
+        cx.push(PublisherEffect::CheckStream);
         self.queues.unblock_due(Millis::MAX);
         self.queues.make_parked_due();
     }
@@ -458,9 +464,14 @@ impl PublisherStateMachine {
         }
     }
 
-    fn on_aggregates_modified(&mut self, keys: &[AggregateKey], now: Millis) {
+    fn on_aggregates_modified(&mut self, keys: &[AggregateKey], last_id: i64, now: Millis) {
+        self.rewinder.on_announced(last_id);
         for key in keys.iter().filter(|key| key.partition(self.partitioning.publishers) == self.index) {
             self.queues.invalidate(key);
+            // Without ordering, no queue becomes stale.
+            if self.settings.ordered {
+                self.rewinder.on_modified(last_id);
+            }
         }
         self.wake(now);
     }
@@ -548,6 +559,7 @@ impl PublisherStateMachine {
             // A large message can delay a result for minutes, and the caller's liveness check needs steps meanwhile.
             (!is_up && self.queues.publishing() > 0).then_some(now + MAX_TIMER_DELAY),
             if idle { self.fetcher.lingers_until(now) } else { None },
+            if idle { self.rewinder.waits_until() } else { None },
             if has_rows_to_send { self.rate_limiter.blocked_until(now) } else { None },
         ];
         if let Some(due) = candidates.into_iter().flatten().min() {

@@ -52,7 +52,9 @@ impl ReadJob {
                 CheckInput::Sampled(add_histories(conn, sample)?)
             }
             Self::Page { stream, range } => {
-                CheckInput::PageRead(add_histories(conn, lost_events::read_page(conn, stream, *range)?)?)
+                let acks = lost_events::read_page(conn, stream, *range)?;
+                let published_rows = lost_events::count_published(conn, &acks, *range)?;
+                CheckInput::PageRead { page: add_histories(conn, acks)?, published_rows }
             }
         })
     }

@@ -89,7 +89,11 @@ pub enum CheckInput {
     Sampled(Vec<AckHistory>),
     HeadRead(StreamHead),
     IdsRead(MessageIds),
-    PageRead(Vec<AckHistory>),
+    PageRead {
+        page: Vec<AckHistory>,
+        /// Exceeds the length of the page if its range has other published rows.
+        published_rows: usize,
+    },
     LossRecorded(Requeued),
     Audited,
     StreamRecorded,
@@ -196,9 +200,13 @@ pub struct LossCheck {
     probed_at: Millis,
     /// The acks that remain to be compared.
     range: AckRange,
+    /// How many of the rows after `range` are known to be published still. Zero means that none is.
+    published_rows: usize,
     /// What will be recorded about the stream.
     checked: CheckedStream,
     change: StreamChange,
+    /// Whether the probes have found their messages.
+    is_intact: bool,
     lost: Option<Ack>,
     provisional: Option<Provisional>,
     /// The number of events that have become pending, and have no audit entry yet.
@@ -219,8 +227,10 @@ impl LossCheck {
             clock_offset: 0,
             probed_at: 0,
             range: AckRange::ALL,
+            published_rows: 0,
             checked: CheckedStream::default(),
             change: StreamChange::Continued,
+            is_intact: false,
             lost: None,
             provisional: None,
             requeued: 0,
@@ -239,7 +249,7 @@ impl LossCheck {
             CheckInput::Sampled(sample) => self.on_sampled(sample),
             CheckInput::HeadRead(head) => self.on_head(head, now),
             CheckInput::IdsRead(ids) => self.on_ids(ids),
-            CheckInput::PageRead(page) => self.on_page(page, now),
+            CheckInput::PageRead { page, published_rows } => self.on_page(page, published_rows, now),
             CheckInput::LossRecorded(requeued) => self.on_loss_recorded(requeued),
             CheckInput::Audited => {
                 self.requeued = 0;
@@ -309,6 +319,7 @@ impl LossCheck {
     }
 
     fn on_leases_polled(&mut self, is_leased: bool) -> CheckEffect {
+        self.outbox.is_leased = is_leased;
         match &mut self.stage {
             Stage::PollingLeases { polls } if is_leased && *polls < MAX_LEASE_POLLS => {
                 *polls += 1;
@@ -401,6 +412,7 @@ impl LossCheck {
             former_seqs: Vec::new(),
             is_left: true,
             is_reported: true,
+            moved_to: None,
         }));
         let probes = || confirmed.iter().chain(&unconfirmed).map(|history| &history.ack);
         // This is known even if the messages cannot be read.
@@ -516,7 +528,9 @@ impl LossCheck {
             return CheckEffect::Finish(Err(Obstacle::LossFound));
         }
         let is_intact = !confirmed.is_empty() && !has_new_loss;
-        if is_intact {
+        self.is_intact = is_intact;
+        let has_moved_acks = self.sample.iter().any(|history| history.moved_to.is_some());
+        if is_intact && !has_moved_acks {
             // A stream can get another creation time without losing a message.
             self.change = StreamChange::Continued;
         }
@@ -527,6 +541,7 @@ impl LossCheck {
             return self.record_stream();
         };
         self.range = AckRange::ALL;
+        self.published_rows = 0;
         if previous.is_queue || self.head.is_queue {
             if has_new_loss {
                 self.leave_to_operator(true);
@@ -569,10 +584,15 @@ impl LossCheck {
         CheckEffect::Read(ReadJob::Page { stream: self.settings.stream.clone(), range: self.range })
     }
 
-    fn on_page(&mut self, mut page: Vec<AckHistory>, now: Millis) -> CheckEffect {
+    fn on_page(&mut self, mut page: Vec<AckHistory>, published_rows: usize, now: Millis) -> CheckEffect {
+        self.published_rows += published_rows;
         let Some(oldest) = page.last() else { return self.end_comparison() };
         self.range.until = oldest.ack.seq - 1;
         page.retain(|history| !history.is_left && !self.head.has_expired(&history.ack, now));
+        if self.is_intact {
+            // The scan of the restored database has already read those messages.
+            page.retain(|history| history.moved_to.as_ref() != Some(&self.head.created));
+        }
         if self.is_recheck() {
             // The publishers have stored those messages since the head was read.
             page.retain(|history| !history.is_reported && !self.head.ends_before(&history.ack));
@@ -603,7 +623,10 @@ impl LossCheck {
             self.change = StreamChange::Replaced { has_expired: false };
         }
         let stream_created = self.outbox.previous.as_ref().map(|previous| previous.created.clone()).unwrap_or_default();
-        let loss = Loss { stream_created, clock_offset: self.clock_offset, acks, compared_from: self.range.until + 1 };
+        let compared_from = self.range.until + 1;
+        // A leased row can become published at any time.
+        let has_other_published = self.outbox.is_leased || self.published_rows > acks.len();
+        let loss = Loss { stream_created, clock_offset: self.clock_offset, acks, compared_from, has_other_published };
         CheckEffect::Write(WriteJob::RecordLoss { epoch: self.settings.epoch, loss })
     }
 
@@ -632,6 +655,7 @@ impl LossCheck {
             self.failures = 0;
         }
         self.requeued += requeued.event_ids.len() as u64;
+        self.published_rows = self.published_rows.saturating_sub(requeued.event_ids.len());
         if self.lost.as_ref().is_some_and(|lost| requeued.settled.contains(&lost.seq)) {
             self.lost = None;
         }

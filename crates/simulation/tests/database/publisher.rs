@@ -286,6 +286,56 @@ fn results_are_recorded_in_one_transaction() {
     assert_eq!(harness.count("outboxd_leases"), 0);
 }
 
+impl Harness {
+    /// Makes these published rows pending again, and tells the publisher as the leader would.
+    fn replay(&mut self, first: i64, last: i64) {
+        const SQL: &str = "UPDATE outbox_events SET status = 'pending' WHERE seq BETWEEN ?1 AND ?2";
+        self.conn.execute(SQL, [first, last]).unwrap();
+        let modified = rows::read_modified(&self.conn, 100).unwrap();
+        let last_id = modified.last().unwrap().id;
+        let keys = modified.into_iter().map(|modified| modified.key).collect();
+        self.feed(PublisherInput::AggregatesModified { keys, last_id });
+        rows::clear_modified(&self.conn, last_id).unwrap();
+    }
+
+    /// Acks up to `limit` requests, one at a time. Returns their message ids.
+    fn ack_singly(&mut self, limit: usize) -> Vec<String> {
+        let mut sent = Vec::new();
+        while sent.len() < limit && !self.in_flight.is_empty() {
+            sent.push(self.in_flight[0].messages[0].head.msg_id().to_owned());
+            self.complete_all(stored);
+        }
+        sent
+    }
+}
+
+#[test]
+fn large_replay_is_read_ahead_in_order_and_a_small_one_reloads_its_aggregate() {
+    let mut harness = Harness::new(0);
+    for version in 1..=400 {
+        harness.conn.execute(INSERT, (format!("v{version}"), "a", version)).unwrap();
+    }
+    harness.feed(PublisherInput::Wake);
+    let drained = harness.ack_singly(usize::MAX);
+    assert_eq!(drained.len(), 400);
+    let reloads =
+        |harness: &Harness| harness.trace.matches("stale: [").count() - harness.trace.matches("stale: []").count();
+
+    harness.replay(201, 400);
+    assert_eq!(harness.ack_singly(10), drained[200..210]);
+    harness.replay(1, 200);
+    let rest = harness.ack_singly(usize::MAX);
+    // The rows that were already leased are finished first.
+    let leased = rest.iter().position(|id| *id == drained[0]).unwrap();
+    assert_eq!(rest, [&drained[210..210 + leased], &drained[..200], &drained[210 + leased..]].concat());
+    assert!(leased < 190, "the earlier events precede those that were not leased");
+    assert_eq!(reloads(&harness), 0);
+
+    harness.replay(7, 8);
+    assert_eq!(harness.ack_singly(usize::MAX), drained[6..8]);
+    assert!(reloads(&harness) > 0);
+}
+
 #[test]
 fn nothing_is_sent_to_a_new_stream_until_its_subjects_are_known() {
     let mut harness = Harness::new(3);

@@ -40,6 +40,7 @@ checked_stream = {"created":"y","unconfirmed_until":0,"lost_row":3,"former_strea
 checked_stream = {"created":"y","unconfirmed_until":0,"keeps_lost_events":true,"provisional":{"confirmed_seq":4,"confirmed_until":9,"marks":[{"stream_seq":8,"at":10}],"known_empty":[{"start":5,"end":6}],"recorded_at":11,"server_run":"N1","gaps":{"first_seq":1,"missing":2}}}
 lost places 1 = {"event":7,"places":[{"stream_created":"x","stream_seq":3,"acked_at":9}],"last_ack":[3,9],"search":{"stream_created":"y","last_seq":0},"left_in":"y"}
 lost places 1 = {"event":7,"places":[],"last_ack":[3,9],"overtaken_in":"y"}
+lost places 1 = {"event":7,"places":[],"last_ack":[3,9],"found_in":"y"}
 erasure_check = {"sentinel":{"stream_created":"x","stream_seq":3,"stored_at":9},"repeated_at":5}
 stored id e1 = {"aggregate":7,"version":2,"stream":"EVENTS","stream_seq":3,"stored_at":9}
 version floor 7 = {"aggregate_type":"order","version":3,"backup_end":1,"is_counted":false}

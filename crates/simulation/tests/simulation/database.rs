@@ -101,6 +101,14 @@ impl Database {
         database
     }
 
+    /// Makes the next modification count as many, so that a publisher rewinds its cursor instead of reloading.
+    pub(crate) fn skip_modification_ids(&mut self) {
+        const SQL: &str = "INSERT INTO outboxd_touched (id, aggregate_type, aggregate_id)
+            SELECT coalesce(max(seq), 0) + 1000, '', '' FROM sqlite_sequence WHERE name = 'outboxd_touched';
+            DELETE FROM outboxd_touched WHERE aggregate_type = ''";
+        self.conn().execute_batch(SQL).expect("the ids are skipped");
+    }
+
     /// Empties every table and resets the counters, as a test suite's database cleaner would.
     pub(crate) fn clear(&mut self) {
         // Sorting by name clears the outbox before the tables that its triggers write to, and `sqlite_sequence` last.

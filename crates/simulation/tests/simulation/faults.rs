@@ -151,6 +151,10 @@ impl ActiveFault {
 
 impl Simulator {
     pub(crate) fn inject(&mut self, fault: Fault, daemon: usize, incarnation: u64) {
+        let modifies_rows = matches!(fault, Fault::Discard | Fault::Retry | Fault::Replay | Fault::EditPayload);
+        if modifies_rows && self.now % 2 == 0 {
+            self.database.skip_modification_ids();
+        }
         match fault {
             Fault::Crash => self.crash(daemon),
             Fault::CrashPublisher => self.crash_publisher(daemon, incarnation),

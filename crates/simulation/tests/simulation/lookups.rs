@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use outboxd_event::Millis;
 use outboxd_event::jetstream::search::{
-    MessageLocation, SearchIndex, SearchStep, StreamEnd, StreamSearch, is_worth_skipping,
+    AckedRanges, MessageLocation, SearchIndex, SearchStep, StreamEnd, StreamSearch, is_worth_skipping,
 };
 use outboxd_event::jetstream::types::{LookupError, LookupRequest, LookupResponse, LookupResult, RequestId};
 use outboxd_event::link::TARGET_DELAY;
@@ -180,7 +180,7 @@ impl Lookup {
             |gap: &RangeInclusive<u64>| slow_page.is_some_and(|page| is_worth_skipping(gap.end() - gap.start(), page));
         let mut bytes = 0;
         loop {
-            match search.step(index) {
+            match search.step(index, &AckedRanges::default()) {
                 SearchStep::Done => return Progress::Done(search.results().to_vec(), bytes),
                 SearchStep::Fetch(locations) => {
                     for MessageLocation { stream_seq, .. } in locations {

@@ -225,6 +225,7 @@ impl StreamModel {
                 stream_created: self.state().created,
                 is_last,
                 events: page.into_iter().filter_map(to_event).collect(),
+                ..StoredEventPage::default()
             },
             first,
         )

@@ -368,14 +368,26 @@ fn mark_published(tx: &Transaction<'_>, request: &RecordRequest, now: &str) -> R
 
 fn clear_in_doubt(tx: &Transaction<'_>, request: &RecordRequest) -> Result<()> {
     // An unpublished replay keeps its replay number for the next attempt.
-    const DELETE: &str = "DELETE FROM outboxd_suspects WHERE seq = ?1 AND (replay = 0 OR ?2)";
+    const DELETE: &str = "DELETE FROM outboxd_suspects WHERE seq = ?1 AND replay = 0";
     const KEEP: &str = "UPDATE outboxd_suspects SET floor = -1, crashes = 0 WHERE seq = ?1";
     const STEP: &str = "record a publish result";
+    let mut published = Vec::new();
     for update in request.updates.iter().filter(|update| update.in_doubt) {
-        let published = matches!(update.update, RowUpdate::Published { .. });
-        if tx.execute_cached(DELETE, (update.seq, published)).step(STEP)? == 0 {
+        if matches!(update.update, RowUpdate::Published { .. }) {
+            published.push(update.seq);
+        } else if tx.execute_cached(DELETE, [update.seq]).step(STEP)? == 0 {
             tx.execute_cached(KEEP, [update.seq]).step(STEP)?;
         }
+    }
+    published.sort_unstable();
+    end_doubt(tx, &published)
+}
+
+/// Removes ascending rows from `outboxd_suspects`.
+pub(super) fn end_doubt(tx: &Transaction<'_>, seqs: &[Seq]) -> Result<()> {
+    const SQL: &str = "DELETE FROM outboxd_suspects WHERE seq BETWEEN ?1 AND ?2";
+    for run in span::runs(seqs) {
+        tx.execute_cached(SQL, run).step("clear in-doubt events")?;
     }
     Ok(())
 }

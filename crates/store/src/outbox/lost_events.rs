@@ -10,12 +10,12 @@ use rusqlite::{Connection, Row, Transaction};
 
 use super::checked_stream::CheckedStream;
 use super::lost_locations::{self, LostLocations};
-use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
 use super::replay::is_erased;
-use super::{generation, private_stream, rows, status, version_order};
+use super::{generation, private_stream, repeats, rows, status, version_order};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{sql_seq, text};
+use outboxd_event::jetstream::stored_event::{StoredEvent, StoredEventPage};
 use outboxd_event::{Millis, SearchLimit, Seq, StreamLocation};
 
 const STEP: &str = "look for events that the stream has lost";
@@ -46,6 +46,13 @@ impl Ack {
             stream_seq: row.get::<_, i64>(2)?.unsigned_abs(),
             published_at: rows::timestamp(row, 3)?,
         })
+    }
+
+    /// Returns where the stream that was created at `stream_created` has stored the event. `clock_offset` is the
+    /// server's clock minus ours.
+    fn location(&self, stream_created: &str, clock_offset: Millis) -> StreamLocation {
+        let acked_at = self.published_at.map_or(UNKNOWN_TIME, |at| at.saturating_add(clock_offset));
+        StreamLocation { stream_created: stream_created.to_owned(), stream_seq: self.stream_seq, acked_at }
     }
 
     /// Returns false once the row has been requeued, published again, erased or deleted.
@@ -82,6 +89,9 @@ pub struct AckHistory {
     pub is_left: bool,
     /// Whether a check has found this ack lost, and the report of that loss has not ended.
     pub is_reported: bool,
+    /// Set if the ack's sequence is not from the last checked stream, but from the stream with this creation time. The
+    /// scan of a restored database has found the event there.
+    pub moved_to: Option<String>,
 }
 
 pub fn add_histories(conn: &Connection, acks: Vec<Ack>) -> Result<Vec<AckHistory>> {
@@ -100,7 +110,8 @@ pub fn add_histories(conn: &Connection, acks: Vec<Ack>) -> Result<Vec<AckHistory
         });
         let is_reporting = checked.as_ref().is_some_and(|checked| checked.lost_row.is_some());
         let is_reported = is_reporting && locations.is_last_ack(&ack);
-        Ok(AckHistory { ack, former_seqs: locations.stream_seqs(), is_left, is_reported })
+        let moved_to = checked.as_ref().and_then(|checked| locations.moved_to(&ack, checked)).cloned();
+        Ok(AckHistory { ack, former_seqs: locations.stream_seqs(), is_left, is_reported, moved_to })
     };
     acks.into_iter().map(add_history).collect()
 }
@@ -127,6 +138,16 @@ fn fetch_acks(conn: &Connection, sql: &'static str, stream: &str, range: AckRang
 pub fn read_page(conn: &Connection, stream: &str, range: AckRange) -> Result<Vec<Ack>> {
     const SQL: &str = concat!(select_acks!(), " ORDER BY seq DESC LIMIT ?6");
     fetch_acks(conn, SQL, stream, range, PAGE_ROWS)
+}
+
+/// Counts the published rows from the oldest ack of a page to the end of its range, whether or not they have acks. The
+/// count ends at one more than the page has.
+pub fn count_published(conn: &Connection, page: &[Ack], range: AckRange) -> Result<usize> {
+    const SQL: &str = "SELECT count(*) FROM (SELECT 1 FROM outbox_events NOT INDEXED
+        WHERE seq BETWEEN ?1 AND ?2 AND status = 'published' LIMIT ?3)";
+    let Some(oldest) = page.last() else { return Ok(0) };
+    let values = [oldest.seq, range.until, page.len() as i64 + 1];
+    conn.fetch_one(SQL, values, |row| row.get::<_, u32>(0)).map(|count| count as usize).step(STEP)
 }
 
 /// Adds the ack with the highest stream sequence to a [`sample`]. This reads the whole table, because the ack can be in
@@ -223,6 +244,9 @@ pub struct Loss {
     pub acks: Vec<LostAck>,
     /// The check has compared the rows from this one on.
     pub compared_from: Seq,
+    /// Whether any of those rows may be published, other than the rows of `acks`. Only such a row can overtake a lost
+    /// event.
+    pub has_other_published: bool,
 }
 
 /// The result of [`record`].
@@ -239,39 +263,39 @@ pub struct Requeued {
 /// Records where the lost events were, and applies their remedies. The caller must pass all lost acks, newest first,
 /// before anything is published.
 pub fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
-    const CORRECT: &str = "UPDATE outbox_events SET stream_seq = ?2 WHERE seq = ?1";
     let checked = CheckedStream::read(tx).step(STEP)?.unwrap_or_default();
     let mut requeued = Requeued::default();
-    for LostAck { ack, remedy } in &loss.acks {
+    let mut batch = Vec::new();
+    let has_corrections = loss.acks.iter().any(|lost| matches!(lost.remedy, Remedy::Correct(_)));
+    let has_survivors = loss.has_other_published || has_corrections;
+    for (index, LostAck { ack, remedy }) in loss.acks.iter().enumerate() {
         if !ack.is_recorded(tx)? {
             requeued.settled.push(ack.seq);
             continue;
         }
         let mut locations = LostLocations::read(tx, ack.seq, &ack.event_id).step(STEP)?;
-        let acked_at = ack.published_at.map_or(UNKNOWN_TIME, |at| at.saturating_add(loss.clock_offset));
-        let location =
-            StreamLocation { stream_created: loss.stream_created.clone(), stream_seq: ack.stream_seq, acked_at };
+        let stream_created = locations.moved_to(ack, &checked).unwrap_or(&loss.stream_created);
+        let location = ack.location(stream_created, loss.clock_offset);
         locations.add(location, ack.published_at, &checked);
+        let are_newer_requeued = requeued.event_ids.len() + batch.len() == index;
+        let may_be_overtaken = has_survivors || !are_newer_requeued;
+        if may_be_overtaken {
+            // The search for a later event must see which rows stay published.
+            requeue(tx, std::mem::take(&mut batch), &mut requeued)?;
+        }
         match remedy {
-            Remedy::Requeue(search)
-                if !is_overtaken(tx, ack.seq, loss)? && !was_overtaken(tx, ack.seq, &locations, search)? =>
-            {
-                if status::requeue(tx, &ack.event_id, Some(ack.stream_seq))? {
-                    // The relay reads the locations only of an event that is in doubt. The lookup gets its lower bound
-                    // once the event has been sent.
-                    mark_in_doubt(tx, &ack.event_id, 0, SKIP_LOOKUP)?;
-                    locations.search = Some(search.clone());
-                    requeued.event_ids.push(ack.event_id.clone());
-                }
-                requeued.settled.push(ack.seq);
-            }
-            Remedy::Correct(stream_seq) => {
-                tx.execute_cached(CORRECT, (ack.seq, sql_seq(*stream_seq))).step(STEP)?;
-                requeued.settled.push(ack.seq);
-            }
             Remedy::Requeue(search) => {
+                let is_overtaken = may_be_overtaken && is_overtaken(tx, ack.seq, loss)?;
+                if !is_overtaken && !was_overtaken(tx, ack.seq, &locations, search)? {
+                    batch.push(Requeue { ack, locations, search });
+                    continue;
+                }
                 locations.overtaken_in = Some(search.stream_created.clone());
                 requeued.left.get_or_insert_with(|| ack.clone());
+            }
+            Remedy::Correct(stream_seq) => {
+                set_stream_seq(tx, ack.seq, *stream_seq)?;
+                requeued.settled.push(ack.seq);
             }
             Remedy::Leave(stream_created) => {
                 locations.left_in = Some(stream_created.clone());
@@ -280,11 +304,75 @@ pub fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
         }
         locations.write(tx, ack.seq)?;
     }
+    requeue(tx, batch, &mut requeued)?;
     // The check may be interrupted before it records the stream.
     if let Some(left) = requeued.left.as_ref().filter(|_| checked.lost_row.is_none()) {
         CheckedStream { lost_row: Some(left.seq), ..checked }.write(tx)?;
     }
     Ok(requeued)
+}
+
+/// A lost event that is about to become pending.
+struct Requeue<'a> {
+    ack: &'a Ack,
+    locations: LostLocations,
+    search: &'a SearchLimit,
+}
+
+/// Makes the events pending, and adds them to `requeued`.
+fn requeue(tx: &Transaction<'_>, batch: Vec<Requeue<'_>>, requeued: &mut Requeued) -> Result<()> {
+    let mut seqs = Vec::from_iter(batch.iter().map(|lost| lost.ack.seq));
+    seqs.sort_unstable();
+    let pending = status::requeue(tx, &seqs)?;
+    // The relay reads the locations only of an event that is in doubt. The lookup gets its lower bound once the event
+    // has been sent.
+    repeats::mark_unsent(tx, &pending, 0)?;
+    for Requeue { ack, mut locations, search } in batch {
+        if pending.binary_search(&ack.seq).is_ok() {
+            locations.search = Some(search.clone());
+            requeued.event_ids.push(ack.event_id.clone());
+        }
+        requeued.settled.push(ack.seq);
+        locations.write(tx, ack.seq)?;
+    }
+    Ok(())
+}
+
+fn set_stream_seq(tx: &Transaction<'_>, seq: Seq, stream_seq: u64) -> Result<()> {
+    const SQL: &str = "UPDATE outbox_events SET stream_seq = ?2 WHERE seq = ?1";
+    tx.execute_cached(SQL, (seq, sql_seq(stream_seq))).map(drop).step(STEP)
+}
+
+/// Corrects the ack of a backup's event like [`Remedy::Correct`], because the stream of `page` has replaced the
+/// `checked` one and has the event at another sequence. Returns whether the ack is corrected, now or by an earlier call.
+pub(super) fn move_ack(
+    tx: &Transaction<'_>,
+    checked: &CheckedStream,
+    page: &StoredEventPage,
+    event: &StoredEvent,
+) -> Result<bool> {
+    const SQL: &str = concat!(
+        "SELECT seq, event_id, stream_seq, published_at FROM outbox_events
+        WHERE seq = ?1 AND event_id = ?2 AND aggregate_version = ?3 AND status = 'published' AND stream = ?4
+            AND typeof(stream_seq) = 'integer' AND NOT ",
+        is_erased!()
+    );
+    let values = (event.seq, &event.event_id, event.aggregate_version, &page.stream);
+    let Some(ack) = tx.fetch_optional(SQL, values, Ack::from_row).step(STEP)? else { return Ok(false) };
+    let mut locations = LostLocations::read(tx, ack.seq, &ack.event_id).step(STEP)?;
+    let was_found_here = locations.found_in.as_ref() == Some(&page.stream_created);
+    if was_found_here || locations.moved_to(&ack, checked).is_some() {
+        return Ok(true);
+    }
+    let Some(clock_offset) = page.clock_offset else { return Ok(false) };
+    if ack.stream_seq == event.stream_seq {
+        return Ok(false);
+    }
+    locations.add(ack.location(&checked.created, clock_offset), ack.published_at, checked);
+    locations.found_in = Some(page.stream_created.clone());
+    locations.write(tx, ack.seq)?;
+    set_stream_seq(tx, ack.seq, event.stream_seq)?;
+    Ok(true)
 }
 
 /// Returns whether a later event of the row's aggregate stays published. A higher version that was published before the

@@ -41,6 +41,9 @@ pub struct LostLocations {
     /// The creation time of the stream in which a later event has overtaken the last ack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) overtaken_in: Option<String>,
+    /// The creation time of the stream in which the scan of a restored database has found the event of the last ack.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) found_in: Option<String>,
 }
 
 impl LostLocations {
@@ -67,6 +70,7 @@ impl LostLocations {
         }
         self.left_in = None;
         self.overtaken_in = None;
+        self.found_in = None;
         // A corrected ack keeps its time, but its sequence is not from the stream of that time.
         let is_corrected = last_ack.1 == published_at;
         let origin = published_at.and_then(|at| checked.former_stream_at(at));
@@ -97,25 +101,50 @@ impl LostLocations {
         self.last_ack == (ack.stream_seq, ack.published_at)
     }
 
+    /// Returns the creation time of the stream that the ack's sequence is from, if the scan of a restored database has
+    /// corrected the ack after the last finished check.
+    pub(super) fn moved_to(&self, ack: &Ack, checked: &CheckedStream) -> Option<&String> {
+        let is_corrected = self.last_ack.1 == ack.published_at && self.last_ack.0 != ack.stream_seq;
+        let is_unchecked = self.locations.last().is_some_and(|location| location.stream_created == checked.created);
+        self.found_in.as_ref().filter(|_| is_corrected && is_unchecked)
+    }
+
     pub(super) fn stream_seqs(&self) -> Vec<u64> {
         self.locations.iter().map(|location| location.stream_seq).collect()
     }
 }
 
-/// Returns what the publisher needs to know about a pending row, if a stream has lost its event.
-pub(super) fn read_refill(conn: &Connection, seq: Seq, event_id: &str) -> rusqlite::Result<Option<Box<Refill>>> {
-    let LostLocations { locations, mut search, .. } = LostLocations::read(conn, seq, event_id)?;
-    if locations.is_empty() {
-        return Ok(None);
+/// Reads what the publisher needs to know about the lost events among the rows of one query.
+#[derive(Default)]
+pub(super) struct RefillReader {
+    /// The record of the stream, once a row has needed it.
+    checked: Option<CheckedStream>,
+}
+
+impl RefillReader {
+    /// Returns `None` unless a stream has lost the event of this pending row.
+    pub(super) fn read(
+        &mut self,
+        conn: &Connection,
+        seq: Seq,
+        event_id: &str,
+    ) -> rusqlite::Result<Option<Box<Refill>>> {
+        let LostLocations { locations, mut search, .. } = LostLocations::read(conn, seq, event_id)?;
+        if locations.is_empty() {
+            return Ok(None);
+        }
+        if self.checked.is_none() {
+            self.checked = CheckedStream::read(conn)?;
+        }
+        // The stream may have been replaced again since the row was requeued.
+        if let Some(limit) = &mut search
+            && let Some(CheckedStream { created, first_seen_seq: Some(last_seq), .. }) = &self.checked
+            && *created != limit.stream_created
+        {
+            *limit = SearchLimit { stream_created: created.clone(), last_seq: *last_seq };
+        }
+        Ok(Some(Box::new(Refill { locations, search })))
     }
-    // The stream may have been replaced again since the row was requeued.
-    if let Some(limit) = &mut search
-        && let Some(CheckedStream { created, first_seen_seq: Some(last_seq), .. }) = CheckedStream::read(conn)?
-        && created != limit.stream_created
-    {
-        *limit = SearchLimit { stream_created: created, last_seq };
-    }
-    Ok(Some(Box::new(Refill { locations, search })))
 }
 
 /// Returns whether a stream has lost any of the events in the outbox.
@@ -137,10 +166,12 @@ pub(super) fn find_row(conn: &Connection, condition: impl Fn(Seq) -> Result<bool
     Ok(None)
 }
 
-/// Deletes the record of a row that is replayed. With the header, consumers would skip the replayed event.
-pub(super) fn forget(tx: &Transaction<'_>, event_id: &impl rusqlite::ToSql) -> Result<()> {
-    const SQL: &str = "DELETE FROM outboxd_meta WHERE key = ?1 || (SELECT seq FROM outbox_events WHERE event_id = ?2)";
-    tx.execute_cached(SQL, (LOST_LOCATIONS.prefix(), event_id)).map(drop).step(STEP)
+/// Deletes the records of rows that are replayed. With the header, consumers would skip a replayed event.
+pub(super) fn forget(tx: &Transaction<'_>, seqs: &[Seq]) -> Result<()> {
+    if !exist(tx)? {
+        return Ok(());
+    }
+    seqs.iter().try_for_each(|seq| LOST_LOCATIONS.of(seq).delete(tx))
 }
 
 /// Deletes the record of each row in `seqs` that no longer exists.

@@ -9,6 +9,9 @@
 //! events written since the restore get new versions before they are published. Versions that the application assigns
 //! are not changed, because its later ones would collide with them. A [floor](floors) stops those events instead.
 //!
+//! If the stream was refilled after the backup was made, the scan also stores the new sequences of the backup's events. The
+//! check for lost events would otherwise requeue them all.
+//!
 //! # Invariants
 //!
 //! - Counters only grow, so a reconciliation can be interrupted and restarted.
@@ -24,7 +27,7 @@ use crate::outbox::commit_times::committed_at;
 use crate::outbox::floors::{self, EventVersion};
 use crate::outbox::lease::{self, Epoch};
 use crate::outbox::repeats::{self, Repeats};
-use crate::outbox::{audit, delivered, generation, rollback, stored_ids, version_order, versions};
+use crate::outbox::{audit, delivered, generation, lost_events, rollback, stored_ids, version_order, versions};
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::schema::{self, ddl, meta};
 use crate::sqlite::error::{Result, Step};
@@ -200,6 +203,8 @@ pub struct Reconciliation {
     newest: (u64, Millis),
     /// All our events from this stream sequence on have been scanned.
     oldest: u64,
+    /// Whether the scan has met an event whose ack is from a stream that this one has replaced.
+    has_moved_acks: bool,
     into_lost: LostEvents,
     done: bool,
     /// Is called for each lost event, unless the database is new.
@@ -253,6 +258,7 @@ impl Reconciliation {
             former_stream: meta::BACKUP.get(conn)?.and_then(|mark| Some(mark.split_once(' ')?.1.to_owned())),
             newest: (0, 0),
             oldest: u64::MAX,
+            has_moved_acks: false,
             into_lost: LostEvents::default(),
             done: false,
             on_lost: |_, _| Ok(()),
@@ -291,14 +297,26 @@ impl Reconciliation {
         }
         let mut reached = page.is_last;
         let mut is_known = false;
+        let mut has_sync_point = false;
+        let replaced = self.replaced_stream(tx, page)?;
         for event in &page.events {
             reached |= (self.is_backup || self.is_full_scan) && event.stored_at < self.since;
             self.newest = (self.newest.0.max(event.stream_seq), self.newest.1.max(event.stored_at));
             if self.former_stream.is_none() {
                 self.oldest = self.oldest.min(event.stream_seq);
             }
+            // A corrected ack is no sync point, or a scan that is restarted would end too early.
+            if let Some(checked) = &replaced
+                && event.seq <= self.highest_seq
+                && !self.was_reconciled(event)
+                && lost_events::move_ack(tx, checked, page, event)?
+            {
+                self.has_moved_acks = true;
+                continue;
+            }
             match self.classify(tx, event)? {
-                EventMatch::SyncPoint => reached = true,
+                EventMatch::SyncPoint if self.was_reconciled(event) => reached = true,
+                EventMatch::SyncPoint => has_sync_point = true,
                 EventMatch::Pending(seq) => {
                     floors::record_repeat(tx, version_of(event))?;
                     self.pending_in_stream.push((seq, event.stream_seq, event.subject.clone()));
@@ -319,6 +337,9 @@ impl Reconciliation {
                 }
             }
         }
+        // A refill can store an event at its former sequence by chance. If older acks stayed uncorrected, their events
+        // would count as lost and overtaken.
+        reached |= has_sync_point && !self.has_moved_acks;
         if self.is_needed() {
             // The leases in a backup are obsolete, so no relay is publishing their rows.
             let leased = if self.is_backup { Vec::new() } else { lease::leased_rows(tx, Millis::MIN)? };
@@ -368,12 +389,25 @@ impl Reconciliation {
         Ok(is_first && conn.exists(SQL, values).step(STEP)?)
     }
 
+    /// Returns the record of the stream that gave a backup's acks, if the stream of `page` has replaced it.
+    fn replaced_stream(&self, conn: &Connection, page: &StoredEventPage) -> Result<Option<CheckedStream>> {
+        if !self.is_backup || self.former_stream.is_some() {
+            return Ok(None);
+        }
+        Ok(CheckedStream::read(conn).step(STEP)?.filter(|checked| checked.created != page.stream_created))
+    }
+
+    /// Returns whether an earlier reconciliation has scanned the event.
+    fn was_reconciled(&self, event: &StoredEvent) -> bool {
+        // Compare the time too, because the sequences of a recreated stream restart at 1.
+        event.stream_seq <= self.reconciled.0 && event.stored_at <= self.reconciled.1
+    }
+
     fn classify(&self, conn: &Connection, event: &StoredEvent) -> Result<EventMatch> {
         const ROW: &str = "SELECT seq, status = 'pending', stream_seq FROM outbox_events WHERE event_id = ?1";
         const OTHER_VERSION: &str = "SELECT 1 FROM outbox_events WHERE seq = ?1 AND aggregate_version <> ?2";
         const TAKEN: &str = "SELECT 1 FROM outbox_events WHERE seq = ?1";
-        // Compare the time too, because the sequences of a recreated stream restart at 1.
-        if event.stream_seq <= self.reconciled.0 && event.stored_at <= self.reconciled.1 {
+        if self.was_reconciled(event) {
             return Ok(EventMatch::SyncPoint);
         }
         let row: Option<(Seq, bool, Option<i64>)> =
@@ -588,9 +622,10 @@ mod tests {
         fn compare(&mut self, pages: &[&[StoredEvent]]) -> Reconciliation {
             let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
             let mut comparison = Reconciliation::begin(&tx, None).unwrap();
+            comparison.former_stream.take_if(|former| former == "EVENTS");
             for (index, events) in pages.iter().enumerate() {
                 assert!(!comparison.is_done(), "page {index} was not needed");
-                let page = StoredEventPage { stream_created: "then".into(), events: events.to_vec(), is_last: false };
+                let page = page_of(events);
                 comparison = comparison.process_page(&tx, &page, "test").unwrap();
             }
             tx.commit().unwrap();
@@ -603,6 +638,12 @@ mod tests {
                 json_extract(payload_json, '$.aggregate_version') FROM outbox_events WHERE status = 'pending' ORDER BY seq";
             self.conn.prepare(SQL).unwrap().query_map([], |r| r.get(0)).unwrap().map(Result::unwrap).collect()
         }
+    }
+
+    fn page_of(events: &[StoredEvent]) -> StoredEventPage {
+        let stream = "EVENTS".into();
+        let stream_created = "then".into();
+        StoredEventPage { stream, stream_created, clock_offset: Some(0), events: events.to_vec(), is_last: false }
     }
 
     fn recalled(stream_seq: u64, id: &str, aggregate: &str, aggregate_version: i64, seq: Seq) -> StoredEvent {
@@ -650,6 +691,40 @@ mod tests {
         tx.commit().unwrap();
         file.compare(&[&[recalled(11, "again", "a", 7, 2), recalled(10, "known", "a", 1, 1)]]);
         assert_eq!(file.pending(), ["again a8 8"]);
+    }
+
+    #[test]
+    fn backup_gets_the_sequences_of_a_refilled_stream_although_its_scan_is_restarted() {
+        for (checked_stream, expected) in [("earlier", 3), ("then", 10)] {
+            let mut file = file();
+            file.run("UPDATE outbox_events SET stream = 'EVENTS', published_at = created_at");
+            let tx = file.conn.transaction().unwrap();
+            CheckedStream { created: checked_stream.into(), ..CheckedStream::default() }.write(&tx).unwrap();
+            tx.commit().unwrap();
+            mark_as_backup(&file.conn).unwrap();
+            let refilled = [recalled(3, "known", "a", 1, 1)];
+            file.compare(&[&refilled]);
+            let comparison = file.compare(&[&refilled, &[recalled(2, "lost", "b", 1, 2)]]);
+            assert_eq!(comparison.into_lost.events, 1);
+            let stored: i64 = file.conn.query_row("SELECT stream_seq FROM outbox_events", [], |r| r.get(0)).unwrap();
+            assert_eq!(stored, expected, "{checked_stream}");
+        }
+    }
+
+    #[test]
+    fn sequence_that_a_refill_has_kept_by_chance_does_not_end_the_scan() {
+        let mut file = file();
+        file.emit("second", "a");
+        file.emit("third", "a");
+        file.run("UPDATE outbox_events SET status = 'published', stream = 'EVENTS', stream_seq = 10 * seq");
+        let tx = file.conn.transaction().unwrap();
+        CheckedStream { created: "earlier".into(), ..CheckedStream::default() }.write(&tx).unwrap();
+        tx.commit().unwrap();
+        mark_as_backup(&file.conn).unwrap();
+        let newer = [recalled(20, "second", "a", 2, 2), recalled(21, "third", "a", 3, 3)];
+        file.compare(&[&newer, &[recalled(19, "known", "a", 1, 1)]]);
+        let sql = "SELECT group_concat(stream_seq ORDER BY seq) FROM outbox_events";
+        assert_eq!(file.conn.query_row(sql, [], |r| r.get::<_, String>(0)).unwrap(), "19,20,21");
     }
 
     #[test]

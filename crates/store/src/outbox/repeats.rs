@@ -13,6 +13,7 @@ use super::stored_ids::StoredId;
 use super::{lease, reconcile, rows};
 use crate::schema::{self, ddl, meta};
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::span;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
 use outboxd_event::{AggregateKey, Millis, Seq};
@@ -158,4 +159,15 @@ pub(super) fn mark_in_doubt(tx: &Transaction<'_>, event_id: &impl ToSql, number:
         SELECT seq, 0, ?2, '', ?3 FROM outbox_events WHERE event_id = ?1
         ON CONFLICT (seq) DO UPDATE SET crashes = 0, floor = excluded.floor, stream_created = '', replay = excluded.replay";
     tx.execute_cached(PUT, (event_id, lower_bound, number)).map(drop).step("replay events")
+}
+
+/// Like [`mark_in_doubt`] with [`SKIP_LOOKUP`], for ascending rows.
+pub(super) fn mark_unsent(tx: &Transaction<'_>, seqs: &[Seq], number: i64) -> Result<()> {
+    const PUT: &str = "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created, replay)
+        SELECT seq, 0, ?3, '', ?4 FROM outbox_events WHERE seq BETWEEN ?1 AND ?2
+        ON CONFLICT (seq) DO UPDATE SET crashes = 0, floor = excluded.floor, stream_created = '', replay = excluded.replay";
+    for [first, last] in span::runs(seqs) {
+        tx.execute_cached(PUT, [first, last, SKIP_LOOKUP, number]).step("requeue events")?;
+    }
+    Ok(())
 }

@@ -14,7 +14,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, Transaction};
 use serde::{Deserialize, Serialize};
 
-use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
+use super::repeats::{SKIP_LOOKUP, mark_in_doubt, mark_unsent};
 use crate::outbox::operations::{self, OperationResult};
 use crate::outbox::{lease, lost_locations, rows, status};
 use crate::schema::meta;
@@ -169,23 +169,25 @@ pub struct ReplaySettings {
 
 /// Resets published events to pending. Each keeps its position within its aggregate.
 pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: ReplaySettings) -> Result<OperationResult> {
-    const CLEAR_IN_DOUBT: &str =
-        "DELETE FROM outboxd_suspects WHERE seq = (SELECT seq FROM outbox_events WHERE event_id = ?1)";
+    const SEQ: &str = "SELECT seq FROM outbox_events WHERE event_id = ?1";
     const STEP: &str = "replay events";
     let changed = would_replay(tx, ids, options)?;
     if changed.done.is_empty() {
         return Ok(changed);
     }
-    let number = if options.new_id { Some(meta::REPLAYS.add(tx, 1)?) } else { None };
+    let mut seqs: Vec<Seq> = Vec::with_capacity(changed.done.len());
     for id in &changed.done {
-        let id = &rows::StoredText::event_id(tx, id).step(STEP)?;
-        status::requeue(tx, id, None)?;
-        lost_locations::forget(tx, id)?;
-        match number {
-            Some(number) => mark_in_doubt(tx, id, number, SKIP_LOOKUP)?,
-            // Without an in-doubt record, the event is published as if for the first time.
-            None => tx.execute_cached(CLEAR_IN_DOUBT, [id]).map(drop).step(STEP)?,
-        }
+        let id = rows::StoredText::event_id(tx, id).step(STEP)?;
+        seqs.push(tx.fetch_one(SEQ, [id], |row| row.get(0)).step(STEP)?);
+    }
+    seqs.sort_unstable();
+    status::requeue(tx, &seqs)?;
+    lost_locations::forget(tx, &seqs)?;
+    if options.new_id {
+        mark_unsent(tx, &seqs, meta::REPLAYS.add(tx, 1)?)?;
+    } else {
+        // Without an in-doubt record, an event is published as if for the first time.
+        lease::end_doubt(tx, &seqs)?;
     }
     operations::write_audit(tx, actor, "events replay", &changed)?;
     Ok(changed)
@@ -239,6 +241,7 @@ pub struct MissingEvent {
 pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Result<OperationResult> {
     const MOVED: &str = "UPDATE outbox_events SET stream_seq = ?3
         WHERE event_id = ?1 AND status = 'published' AND stream_seq = ?2";
+    const ACKED: &str = "SELECT seq FROM outbox_events WHERE event_id = ?1 AND stream_seq = ?2";
     const STEP: &str = "repair events";
     let mut changed = OperationResult::default();
     let mut number = 0;
@@ -246,7 +249,10 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Resul
         let id = &row.event_id;
         let is_changed = match row.found_at {
             Some(found) => tx.execute_cached(MOVED, (id, sql_seq(row.stream_seq), sql_seq(found))).step(STEP)? > 0,
-            None => status::requeue(tx, id, Some(row.stream_seq))?,
+            None => {
+                let seq = tx.fetch_optional(ACKED, (id, sql_seq(row.stream_seq)), |row| row.get(0)).step(STEP)?;
+                !status::requeue(tx, seq.as_slice())?.is_empty()
+            }
         };
         if !is_changed {
             changed.left.push((id.clone(), "it has changed since the stream was checked".into()));
@@ -267,7 +273,7 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Resul
 /// Makes an event pending under a new message ID, whatever its status, because its payload has changed.
 pub fn publish_anew(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
     let event_id = status::reset(tx, seq)?;
-    lost_locations::forget(tx, &event_id)?;
+    lost_locations::forget(tx, &[seq])?;
     mark_in_doubt(tx, &event_id, meta::REPLAYS.add(tx, 1)?, SKIP_LOOKUP)
 }
 

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row};
 
-use super::lost_locations;
+use super::lost_locations::RefillReader;
 use super::version_order::{self, OrderCheck};
 use crate::outbox::recovered;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -65,6 +65,8 @@ pub struct ReadAhead {
     pub cursor: Seq,
     /// Whether there may be more rows after `cursor`.
     pub more: bool,
+    /// If the read has started at the first pending row, the ID of the latest modification in its snapshot. Otherwise 0.
+    pub covered_modification: i64,
 }
 
 impl ReadAhead {
@@ -144,6 +146,7 @@ pub fn read_ahead(conn: &Connection, scope: ReadScope, after: Seq) -> Result<Rea
     const BOUND: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
         WHERE status = 'pending' AND seq > ?1 ORDER BY seq LIMIT 1 OFFSET ?2";
     const STEP: &str = "read pending events";
+    let covered_modification = if after == 0 { last_modification_id(conn)? } else { 0 };
     // Bound the scan, so that it ends soon even if few rows belong to this partition.
     let visit = (scope.rows * scope.publishers * 2).max(64) as i64;
     let bound: Option<Seq> = if scope.publishers > 1 {
@@ -158,14 +161,14 @@ pub fn read_ahead(conn: &Connection, scope: ReadScope, after: Seq) -> Result<Rea
          ORDER BY e.seq",
         columns(needs_state_columns(conn).step(STEP)?)
     );
-    let mut ahead = ReadAhead { rows: Vec::new(), cursor: after, more: bound.is_some() };
+    let mut ahead = ReadAhead { rows: Vec::new(), cursor: after, more: bound.is_some(), covered_modification };
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
     let params = [after, bound.unwrap_or(Seq::MAX), scope.publisher as i64, scope.publishers as i64];
     let mut rows = statement.query(params).step(STEP)?;
     let mut bytes = 0;
-    let mut payloads = PayloadBuffer::default();
+    let mut shared = SharedByRows::default();
     while let Some(row) = rows.next().step(STEP)? {
-        let found = read_pending_row(conn, row, &mut payloads).step(STEP)?;
+        let found = read_pending_row(conn, row, &mut shared).step(STEP)?;
         bytes += found.event.approx_size();
         ahead.cursor = found.event.seq;
         ahead.rows.push(found);
@@ -187,9 +190,9 @@ pub fn read_after(conn: &Connection, after: Seq, limit: usize) -> Result<(Vec<Bo
     let mut rows = statement.query([after]).step(STEP)?;
     let mut events = Vec::new();
     let mut taken = 0;
-    let mut payloads = PayloadBuffer::default();
+    let mut shared = SharedByRows::default();
     while let Some(row) = rows.next().step(STEP)? {
-        let event = read_pending_row(conn, row, &mut payloads).step(STEP)?.event;
+        let event = read_pending_row(conn, row, &mut shared).step(STEP)?.event;
         taken += event.approx_size();
         events.push(event);
         if events.len() >= limit || taken >= limits::WEBHOOK_READ_BYTES {
@@ -215,7 +218,7 @@ pub fn read_event_by_id(conn: &Connection, id: &str) -> Result<Box<PendingEvent>
 pub fn read_event(conn: &Connection, seq: Seq) -> Result<Option<Box<PendingEvent>>> {
     static SQL: LazyLock<String> =
         LazyLock::new(|| format!("SELECT {} FROM outbox_events e WHERE e.seq = ?1", columns(false)));
-    conn.fetch_optional(&SQL, [seq], |row| Ok(read_pending_row(conn, row, &mut PayloadBuffer::default())?.event))
+    conn.fetch_optional(&SQL, [seq], |row| Ok(read_pending_row(conn, row, &mut SharedByRows::default())?.event))
         .step("read an event")
 }
 
@@ -226,12 +229,12 @@ pub fn read_rows(conn: &Connection, seqs: &[Seq], bytes: usize) -> Result<Vec<Ro
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
     let mut results = Vec::with_capacity(seqs.len());
     let mut taken = 0;
-    let mut payloads = PayloadBuffer::default();
+    let mut shared = SharedByRows::default();
     for seq in seqs {
         results.push(if taken >= bytes {
             RowLookup::Deferred
         } else if let Some(found) =
-            statement.query_row([seq], |row| read_pending_row(conn, row, &mut payloads)).optional().step(STEP)?
+            statement.query_row([seq], |row| read_pending_row(conn, row, &mut shared)).optional().step(STEP)?
         {
             taken += found.event.approx_size();
             RowLookup::Pending(found)
@@ -399,6 +402,13 @@ fn count(row: &Row<'_>, column: usize) -> rusqlite::Result<u32> {
     integer(row, column).map(|n| n.unwrap_or(0).clamp(0, i64::from(u32::MAX)) as u32)
 }
 
+/// What the rows of one read share.
+#[derive(Default)]
+struct SharedByRows {
+    payloads: PayloadBuffer,
+    refills: RefillReader,
+}
+
 /// Allocates the payloads of one read. Small payloads share a buffer, in the order in which they are sent and freed.
 /// Separate allocations would each cause a CPU cache miss on three threads.
 #[derive(Default)]
@@ -435,9 +445,9 @@ pub fn due_at(available_at: &str, created_at: &str) -> Option<Millis> {
     if available_at == created_at { None } else { time::parse(available_at).filter(is_later) }
 }
 
-fn read_pending_row(conn: &Connection, row: &Row<'_>, payloads: &mut PayloadBuffer) -> rusqlite::Result<PendingRow> {
+fn read_pending_row(conn: &Connection, row: &Row<'_>, shared: &mut SharedByRows) -> rusqlite::Result<PendingRow> {
     let (payload, oversize) = match row.get_ref(7)? {
-        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => (payloads.copy(bytes), None),
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => (shared.payloads.copy(bytes), None),
         ValueRef::Integer(n) if n > limits::PAYLOAD_BYTES as i64 => (Bytes::new(), Some(n.unsigned_abs())),
         other => (Bytes::from(as_text(other).into_owned()), None),
     };
@@ -493,7 +503,7 @@ fn read_pending_row(conn: &Connection, row: &Row<'_>, payloads: &mut PayloadBuff
     }
     if integer(row, 13)? == Some(1) {
         read_in_doubt_state(conn, &mut event)?;
-        event.refill = lost_locations::read_refill(conn, event.seq, &event.event_id)?;
+        event.refill = shared.refills.read(conn, event.seq, &event.event_id)?;
     }
     let first_failed = integer(row, 14)?;
     let blocked = first_failed.is_some_and(|failed| failed < event.seq);

@@ -161,15 +161,22 @@ pub fn retry_summaries(tx: &Transaction<'_>) -> Result<()> {
     tx.execute(SQL, [SUMMARY_MARKER]).map(drop).step(REOPEN)
 }
 
-/// Returns false if the event was erased, or no longer has the given `stream_seq`.
-pub(super) fn requeue(tx: &Transaction<'_>, event_id: &dyn ToSql, stream_seq: Option<u64>) -> Result<bool> {
+/// Makes ascending rows pending, using one statement for each run of consecutive rows. Returns the rows that have
+/// changed, in ascending order. An erased event stays published.
+pub(super) fn requeue(tx: &Transaction<'_>, seqs: &[Seq]) -> Result<Vec<Seq>> {
     const SQL: &str = concat!(
-        "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
-        published_at = NULL, stream = NULL, stream_seq = NULL, failing_since = NULL, last_error = NULL
-        WHERE event_id = ?1 AND status = 'published' AND (?2 IS NULL OR stream_seq = ?2) AND NOT ",
-        super::replay::is_erased!()
+        "UPDATE outbox_events NOT INDEXED SET status = 'pending', attempt_count = 0, available_at = created_at,
+            published_at = NULL, stream = NULL, stream_seq = NULL, failing_since = NULL, last_error = NULL
+        WHERE seq BETWEEN ?1 AND ?2 AND status = 'published' AND NOT ",
+        super::replay::is_erased!(),
+        " RETURNING seq"
     );
-    Ok(tx.execute_cached(SQL, (event_id, stream_seq.map(sql_seq))).step(REOPEN)? > 0)
+    let mut requeued = Vec::with_capacity(seqs.len());
+    for run in span::runs(seqs) {
+        requeued.extend(tx.fetch_all(SQL, run, |row| row.get::<_, Seq>(0)).step(REOPEN)?);
+    }
+    requeued.sort_unstable();
+    Ok(requeued)
 }
 
 /// Returns the id of the event.

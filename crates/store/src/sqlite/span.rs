@@ -26,6 +26,12 @@ pub(crate) fn spans<T>(rows: &[T], seq: impl Fn(&T) -> Seq) -> Vec<(Seq, Seq, &[
     spans.filter_map(|span| Some((seq(span.first()?), seq(span.last()?), span))).collect()
 }
 
+/// Returns the first and the last `seq` of each span without a gap. `seqs` is sorted.
+pub(crate) fn runs(seqs: &[Seq]) -> impl Iterator<Item = [Seq; 2]> {
+    let runs = seqs.chunk_by(|one, next| one + 1 == *next).flat_map(|run| run.chunks(MAX_ROWS));
+    runs.filter_map(|run| Some([*run.first()?, *run.last()?]))
+}
+
 /// The size of a table entry: `seq` and stream sequence, eight bytes each.
 const ENTRY_SIZE: usize = 16;
 

@@ -33,7 +33,7 @@ fn search_refilled(search: Option<(&str, u64)>, stored_at: u64) -> (LookupResult
     let mut search = StreamSearch::new(CREATED, 1_000, &requests);
     let mut reads = 0;
     loop {
-        let stream_seq = match search.step(&index) {
+        let stream_seq = match search.step(&index, &AckedRanges::default()) {
             SearchStep::Done => return (search.results()[0].clone(), reads),
             SearchStep::Fetch(locations) => locations[0].stream_seq,
             SearchStep::Scan(gap) => {
@@ -98,13 +98,13 @@ fn search_reads_only_what_the_index_does_not_cover() {
     index.record("s:a", at(25));
     [20..30, 40..50, 30..35].into_iter().for_each(|range| index.cover(range));
     let mut search = StreamSearch::new(CREATED, 60, &requests);
-    assert_eq!(search.step(&index), SearchStep::Fetch(vec![at(25)]));
+    assert_eq!(search.step(&index, &AckedRanges::default()), SearchStep::Fetch(vec![at(25)]));
     search.dismiss(25);
     for gap in [1..=19, 35..=39, 50..=60] {
-        assert_eq!(search.step(&index), SearchStep::Scan(gap.clone()));
+        assert_eq!(search.step(&index, &AckedRanges::default()), SearchStep::Scan(gap.clone()));
         index.cover(*gap.start()..gap.end() + 1);
     }
-    assert_eq!(search.step(&index), SearchStep::Done);
+    assert_eq!(search.step(&index, &AckedRanges::default()), SearchStep::Done);
     assert_eq!(index.highest(), 60);
 }
 
@@ -128,7 +128,7 @@ fn suspended_search_keeps_its_progress_when_the_index_overflows() {
     (6..read + 6).for_each(|seq| index.record(&format!("s:{seq}"), at(seq)));
     index.cover(6..read + 6);
     let mut search = StreamSearch::new(CREATED, last, &first);
-    assert_eq!(search.step(&index), SearchStep::Scan(read + 6..=last));
+    assert_eq!(search.step(&index, &AckedRanges::default()), SearchStep::Scan(read + 6..=last));
     index.clear_if_full();
     assert_eq!(index.first_gap(1, last), Some(1..=last));
 
@@ -138,7 +138,7 @@ fn suspended_search_keeps_its_progress_when_the_index_overflows() {
         let again = [lookup("a", lower_bound)];
         let mut resumed = StreamSearch::new(CREATED, last, &again);
         resumed.resume(&mut index);
-        assert_eq!(resumed.step(&index), SearchStep::Scan(next..=last));
+        assert_eq!(resumed.step(&index, &AckedRanges::default()), SearchStep::Scan(next..=last));
     }
 }
 
@@ -158,7 +158,7 @@ fn first_step(attempts: EarlierAttempts, index: &mut SearchIndex) -> SearchStep 
     let requests = [LookupRequest { attempts, ..lookup("a", 10) }];
     let mut search = StreamSearch::new(CREATED, 9_000, &requests).started_at(100_000);
     search.resume(index);
-    search.step(index)
+    search.step(index, &AckedRanges::default())
 }
 
 /// Returns an index that has read up to message 50 and ten empty sequences, and has seen the stream end at 100 and 700.
@@ -251,4 +251,73 @@ fn search_is_skipped_only_if_every_condition_holds_for_every_message() {
     ] {
         assert_eq!(result(other, window, server_age), None, "{case}");
     }
+}
+
+/// Returns the lookup of an event that a stream has lost at sequence 150. Its lease began at sequence 200.
+fn refilled(is_unsent_refill: bool) -> LookupRequest {
+    let location = StreamLocation { stream_created: "lost".into(), stream_seq: 150, acked_at: 0 };
+    let search = Some(SearchLimit { stream_created: CREATED.into(), last_seq: 0 });
+    let attempts = EarlierAttempts { is_unsent_refill, ..EarlierAttempts::default() };
+    LookupRequest { refill: Some(Box::new(Refill { locations: vec![location], search })), attempts, ..lookup("a", 200) }
+}
+
+/// Returns the acks of the sequences 1 to 300 and 311 to 400.
+fn acks_of_refill() -> AckedRanges {
+    let mut acked = AckedRanges::default();
+    acked.begin(CREATED);
+    (1..=300).for_each(|seq| acked.record(seq, 1));
+    acked.record(400, 90);
+    acked
+}
+
+/// Returns what a search of 400 messages reads.
+fn reads(requests: &[LookupRequest], acked: &AckedRanges) -> Vec<RangeInclusive<u64>> {
+    let mut index = SearchIndex::new(CREATED, requests);
+    let mut search = StreamSearch::new(CREATED, 400, requests);
+    let mut reads = Vec::new();
+    loop {
+        match search.step(&index, acked) {
+            SearchStep::Done => return reads,
+            SearchStep::Fetch(locations) => {
+                search.dismiss(locations[0].stream_seq);
+                reads.push(locations[0].stream_seq..=locations[0].stream_seq);
+            }
+            SearchStep::Scan(gap) => {
+                index.cover(*gap.start()..gap.end() + 1);
+                reads.push(gap);
+            }
+        }
+    }
+}
+
+#[test]
+fn only_refilled_events_that_were_not_sent_skip_the_acked_sequences() {
+    let acked = acks_of_refill();
+    assert_eq!(reads(&[refilled(true)], &acked), [301..=310]);
+    assert_eq!(reads(&[refilled(false)], &acked), [150..=150, 201..=400]);
+    assert_eq!(reads(&[refilled(true), lookup("b", 200)], &acked), [150..=150, 201..=400]);
+}
+
+#[test]
+fn acked_sequences_are_read_after_a_sign_of_another_store() {
+    let signs: [fn(&mut AckedRanges); 4] =
+        [AckedRanges::forget, |acked| acked.record(400, 1), |acked| acked.record(305, 1), |acked| acked.begin("other")];
+    for sign in signs {
+        let mut acked = acks_of_refill();
+        sign(&mut acked);
+        acked.record(401, 401);
+        assert_eq!(reads(&[refilled(true)], &acked), [150..=150, 201..=400]);
+    }
+}
+
+#[test]
+fn suspended_search_leaves_no_acked_sequence_in_the_index() {
+    let requests = [refilled(true)];
+    let mut index = SearchIndex::new(CREATED, &requests);
+    let mut search = StreamSearch::new(CREATED, 400, &requests);
+    assert_eq!(search.step(&index, &acks_of_refill()), SearchStep::Scan(301..=310));
+    search.suspend(&mut index);
+    let mut resumed = StreamSearch::new(CREATED, 400, &requests);
+    resumed.resume(&mut index);
+    assert_eq!(resumed.next(), Some(201));
 }

@@ -52,6 +52,12 @@ impl LeasedEvent {
     pub(super) fn is_large(&self) -> bool {
         self.event.payload.len() > INITIAL_BYTES
     }
+
+    /// Returns whether a stream has lost the event, and it has certainly not been sent since. An event is in doubt from
+    /// its first lookup on: in memory, and in the database once its lease has ended.
+    pub(super) fn is_unsent_refill(&self) -> bool {
+        self.event.refill.is_some() && self.event.in_doubt.is_none() && self.in_doubt_since.is_none()
+    }
 }
 
 /// Whether an event must be looked up because the stream may already have it.
@@ -299,6 +305,9 @@ pub struct AggregateQueues {
     requests: InFlightMap<InFlightRequest>,
     cursor: Seq,
     rewinds: u64,
+    /// While the cursor passes over the outbox from its first pending row, the ID of the latest modification before that
+    /// pass. A queue that the pass creates reflects those modifications.
+    covered_modification: i64,
     ready_rows: usize,
     bytes: usize,
     in_flight: usize,
@@ -373,6 +382,26 @@ impl AggregateQueues {
     fn rewind(&mut self) {
         self.cursor = 0;
         self.rewinds += 1;
+    }
+
+    /// Removes the queues that wait for a reload, and rewinds the cursor to find their rows. No read may be running.
+    ///
+    /// A parked aggregate is still reloaded, so that it keeps its backoff.
+    pub(super) fn rewind_stale(&mut self) {
+        let Self { stale, queues, park_history, .. } = self;
+        stale.retain(|key| {
+            let is_kept = park_history.contains_key(key) || queues.get(key).is_some_and(|queue| !queue.is_idle());
+            if !is_kept {
+                queues.remove(key);
+            }
+            is_kept
+        });
+        self.rewind();
+    }
+
+    /// Returns the number of rows that are due later.
+    pub(super) fn scheduled_rows(&self) -> usize {
+        self.scheduled.len()
     }
 
     /// Returns how often the cursor has been reset. See [`AggregateQueues::advance_cursor`].

@@ -41,6 +41,16 @@ impl AggregateQueues {
         is_current
     }
 
+    /// Records that the cursor has started at the first pending row after the modification `id`, unless that is 0.
+    pub(crate) fn cover_modifications(&mut self, id: i64) {
+        self.covered_modification = self.covered_modification.max(id);
+    }
+
+    /// Records that the cursor has reached the end of the outbox.
+    pub(crate) fn end_pass(&mut self) {
+        self.covered_modification = 0;
+    }
+
     /// Offers a pending row from a read ahead. Rows must be offered in `seq` order.
     ///
     /// `behind_failed` says whether an earlier event of the aggregate has failed and blocks this one.
@@ -61,7 +71,8 @@ impl AggregateQueues {
             return Admission::Blocked;
         }
         let Some(queue) = self.queues.get_mut(&key) else {
-            self.queues.insert(key.clone(), AggregateQueue::default());
+            let queue = AggregateQueue { last_modification: self.covered_modification, ..AggregateQueue::default() };
+            self.queues.insert(key.clone(), queue);
             return self.admit_next(&key, event, now);
         };
         if event.seq <= queue.tail {
@@ -371,10 +382,11 @@ impl AggregateQueues {
         if modification == 0 || !self.ordered {
             return false;
         }
-        let queue = self.queues.entry(event.key.clone()).or_default();
-        if queue.last_modification >= modification {
+        let known = self.queues.get(&event.key).map_or(self.covered_modification, |queue| queue.last_modification);
+        if known >= modification {
             return false;
         }
+        let queue = self.queues.entry(event.key.clone()).or_default();
         queue.last_modification = modification;
         queue.freshness = Freshness::Stale;
         self.reschedule(&event.key);

@@ -9,7 +9,9 @@ use std::time::Duration;
 use outboxd_event::Millis;
 use outboxd_event::jetstream::error_codes;
 use outboxd_event::jetstream::message::WireMessage;
-use outboxd_event::jetstream::search::{MessageLocation, SearchIndex, SearchStep, StreamSearch};
+use outboxd_event::jetstream::search::{
+    AckedRanges, MessageLocation, SearchIndex, SearchStep, StreamSearch, may_skip_acked,
+};
 use outboxd_event::jetstream::types::{
     ConnectionState, DuplicateStatus, LookupError, LookupRequest, LookupResponse, PublishCompletion, PublishRequest,
     PublishResult, RequestId, StoreState, StreamCapabilities,
@@ -44,6 +46,7 @@ pub(super) struct Client {
     last_arrival: Millis,
     next_probe_at: Option<Millis>,
     index: Option<SearchIndex>,
+    acked: AckedRanges,
     /// The message ids that a lookup has not found. Only an injected bug reads them.
     pub(super) missing: HashSet<String>,
 }
@@ -100,6 +103,15 @@ impl Simulator {
             return Some(info);
         }
         (self.bug == Some(InjectedBug::TrustsFollower)).then_some(StreamInfo { last_seq: 0, ..info })
+    }
+
+    pub(super) fn check_stream(&mut self) {
+        self.forget_acks();
+        self.request_probe();
+    }
+
+    pub(super) fn forget_acks(&mut self) {
+        self.sender.client.acked.forget();
     }
 
     pub(super) fn request_probe(&mut self) {
@@ -191,11 +203,14 @@ impl Simulator {
             Reply::Duplicate(seq) => (seq, DuplicateStatus::Verified),
             Reply::NoResponders => {
                 client.no_responders.push(request_id);
-                return self.request_probe();
+                return self.check_stream();
             }
         };
         let may_have_restarted = duplicate == DuplicateStatus::New && stream_seq <= client.known_seq;
         client.known_seq = client.known_seq.max(stream_seq);
+        if duplicate == DuplicateStatus::New {
+            client.acked.record(stream_seq, 1);
+        }
         if may_have_restarted {
             self.request_probe();
         }
@@ -240,22 +255,32 @@ impl Simulator {
 
     fn search(&mut self, lookups: &[LookupRequest]) -> Option<LookupResponse> {
         let info = self.stream_info()?;
-        let cached = &mut self.sender.client.index;
-        cached.take_if(|index| info.last_seq < index.highest() || !index.applies_to(&info.created, lookups));
+        let Client { index: cached, acked, .. } = &mut self.sender.client;
+        let was_truncated = info.last_seq < cached.as_ref().map_or(0, SearchIndex::highest).max(acked.highest());
+        if was_truncated {
+            acked.forget();
+        }
+        if may_skip_acked(lookups) {
+            acked.begin(&info.created);
+        }
+        if self.bug == Some(InjectedBug::AssumesAcks) {
+            acked.record(info.last_seq, info.last_seq.saturating_sub(acked.highest()));
+        }
+        cached.take_if(|index| was_truncated || !index.applies_to(&info.created, lookups));
         let index = cached.get_or_insert_with(|| SearchIndex::new(&info.created, lookups));
         let mut search = StreamSearch::new(&info.created, info.last_seq, lookups);
         search.resume(index);
-        run_search(&mut search, index, self.server.stream.as_ref()?);
+        run_search(&mut search, index, acked, self.server.stream.as_ref()?);
         let mut results = search.results().to_vec();
         self.corrupt_lookup_results(lookups, &mut results);
         Some(LookupResponse { stream: STREAM.into(), stream_created: info.created, results })
     }
 }
 
-fn run_search(search: &mut StreamSearch<'_>, index: &mut SearchIndex, stream: &Stream) {
+fn run_search(search: &mut StreamSearch<'_>, index: &mut SearchIndex, acked: &AckedRanges, stream: &Stream) {
     const PAGE: u64 = 4;
     loop {
-        match search.step(index) {
+        match search.step(index, acked) {
             SearchStep::Done => return,
             SearchStep::Fetch(locations) => {
                 for MessageLocation { stream_seq, .. } in locations {

@@ -171,7 +171,9 @@ impl Simulator {
         if self.server.restore.take().is_some() {
             self.server.stream = None;
         }
-        self.disconnect();
+        if !self.server.is_behind_leaf_node {
+            self.disconnect();
+        }
         self.end_session();
     }
 
@@ -305,7 +307,7 @@ impl Simulator {
         });
     }
 
-    fn pause(&mut self, duration: Millis) {
+    pub(super) fn pause(&mut self, duration: Millis) {
         let now = self.system_time();
         self.outbox.write(|tx| pause::begin(tx, "operator", now, None)).expect("the pause is stored");
         self.notify_sender();

@@ -72,7 +72,7 @@ impl Simulator {
             GateEffect::EndStep => self.sender.gate.job = NOBODY,
             GateEffect::Report(_) => self.reply(PublisherInput::Wake),
             GateEffect::Release { may_send } => self.release_requests(may_send),
-            GateEffect::CheckStream => self.request_probe(),
+            GateEffect::CheckStream => self.check_stream(),
             GateEffect::Reconnect(generation) => self.after(1, generation, Self::disconnect),
             GateEffect::Compared(_) => {}
             GateEffect::ShowFindings => {
@@ -124,6 +124,12 @@ impl Simulator {
             }),
             Job::Write(job) => {
                 let effect = (!matches!(job, WriteJob::PollLeases { .. })).then_some(EffectKind::CheckWrite);
+                if let WriteJob::RecordLoss { .. } = job {
+                    self.forget_acks();
+                    if self.now % 2 == 0 {
+                        self.outbox.skip_modification_ids();
+                    }
+                }
                 // The writer also runs the job of a check that has been abandoned.
                 self.submit_write(effect, move |simulator| {
                     let input = simulator.write_for_check(&job);

@@ -21,6 +21,8 @@ pub(crate) enum InjectedBug {
     TrustsFollower,
     /// A requeued event is published without a lookup.
     SkipsLookup,
+    /// The lookup of a refill also skips sequences that no ack of its connection has named.
+    AssumesAcks,
     /// The check does not wait for a restore, and an event is looked up only once on a connection.
     IgnoresRestore,
     RefillsWhilePaused,
@@ -42,6 +44,7 @@ impl InjectedBug {
     pub(super) const ALL: &[(Self, Invariant)] = &[
         (Self::TrustsFollower, Invariant::StoredOnce),
         (Self::SkipsLookup, Invariant::StoredOnce),
+        (Self::AssumesAcks, Invariant::StoredOnce),
         (Self::IgnoresRestore, Invariant::StoredOnce),
         (Self::RefillsWhilePaused, Invariant::RefillAllowed),
         (Self::RefillsWorkQueue, Invariant::RefillAllowed),

@@ -94,7 +94,7 @@ mod tests {
     fn at_least_half_of_the_seeds_have_the_default_configuration() {
         let is_default = |seed: &u64| {
             let settings = SeedPlan::new(*seed).settings;
-            plan::Settings { receiver_starts_at: 0, clock_skew: 0, shows_restarts: true, ..settings }
+            plan::Settings { receiver_starts_at: 0, clock_skew: 0, shows_restarts: true, batch: 64, ..settings }
                 == plan::Settings::DEFAULTS
         };
         assert!((0..1_000).filter(is_default).count() >= 500);

@@ -77,6 +77,8 @@ pub(super) struct Settings {
     pub(super) is_work_queue: bool,
     /// `stream.refill`.
     pub(super) may_refill: bool,
+    /// `relay.batch`. With a small one, a refill looks up its later events after the earlier ones were acked.
+    pub(super) batch: usize,
     /// Whether `inbox.deliver` is `new`.
     pub(super) is_only_new: bool,
     pub(super) receiver_starts_at: Millis,
@@ -95,6 +97,7 @@ impl Settings {
     pub(super) const DEFAULTS: Self = Self {
         is_work_queue: false,
         may_refill: true,
+        batch: 64,
         is_only_new: false,
         receiver_starts_at: 0,
         clock_skew: 0,
@@ -145,7 +148,8 @@ impl SeedPlan {
         let mut rng = Rng::new(seed);
         // The settings and the operator's commands leave the events and the faults of a seed as they are.
         let mut inbox_rng = Rng::new(Rng::new(!seed).next());
-        let settings = Settings::draw(&mut inbox_rng);
+        let batch = if seed.is_multiple_of(2) { 1 } else { Settings::DEFAULTS.batch };
+        let settings = Settings { batch, ..Settings::draw(&mut inbox_rng) };
         let mut steps = Vec::new();
         for _ in 0..rng.between(3, 8) {
             let at = rng.between(0, ACTIVE_TIME);

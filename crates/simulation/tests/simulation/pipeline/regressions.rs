@@ -112,6 +112,27 @@ fn hole_is_refilled_in_order_although_the_sender_crashes() {
 }
 
 #[test]
+fn acks_of_a_refill_do_not_hide_messages_that_are_lost_again_and_return_on_the_same_connection() {
+    run(Settings { shows_restarts: false, ..DEFAULTS }, |simulator| {
+        simulator.crash_receiver(MINUTE);
+        simulator.write_events(&[1, 2, 3], Ordinary);
+        simulator.cut_off(3, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        let store = simulator.backup();
+        let generation = simulator.sender.client.generation;
+        simulator.pause(DOWNTIME);
+        simulator.run_for(100);
+        simulator.server.is_behind_leaf_node = true;
+        simulator.leave_hole(2, 0, 0);
+        simulator.run_until(|simulator| simulator.oracle.events.iter().any(|event| event.acked_seq.is_none()));
+        simulator.return_store(store, 0);
+        simulator.await_acks();
+        assert_eq!(simulator.sender.client.generation, generation);
+        assert_eq!(simulator.backup().last_seq, 3);
+    });
+}
+
+#[test]
 fn purge_is_not_undone_by_a_restart_a_minute_later() {
     run(DEFAULTS, |simulator| {
         simulator.write_events(&[1, 2], Ordinary);

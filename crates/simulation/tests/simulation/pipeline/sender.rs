@@ -9,7 +9,7 @@ use outboxd_relay::leader::election::LeaderInput;
 use outboxd_relay::leader::jobs::LeaderJob;
 use outboxd_relay::leader::store::{self, LeadershipClaim};
 use outboxd_relay::publisher::jobs::RecordResultsJob;
-use outboxd_relay::publisher::settings::Partitioning;
+use outboxd_relay::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_relay::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_store::outbox::lease::{Epoch, Fenced};
 use outboxd_store::outbox::{pause, rows, versions};
@@ -84,7 +84,8 @@ impl Simulator {
 
     pub(super) fn start_sender(&mut self) {
         self.log(|| "sender: starts".into());
-        let settings = Arc::new(Configuration::with_lease(LEASE).settings(STREAM));
+        let settings = Configuration::with_lease(LEASE).settings(STREAM);
+        let settings = Arc::new(RelaySettings { batch: self.settings.batch, ..settings });
         let job = LeaderJob::TakeOver(LeadershipClaim::Lock { crashed: true }, settings.clone());
         let now = self.system_time();
         let result = self.outbox.write(|tx| job.run(tx, Default::default(), Instant::now(), now, 0));
@@ -130,8 +131,10 @@ impl Simulator {
         let result = self.outbox.write(|tx| store::next_modified(tx, epoch, last_modification));
         let Ok(Fenced::Applied(modified)) = result else { panic!("the only daemon is fenced: {result:?}") };
         let Some(last) = modified.last() else { return };
-        self.sender.last_modification = last.id;
-        self.step_publisher(PublisherInput::AggregatesModified(modified.into_iter().map(|entry| entry.key).collect()));
+        let last_id = last.id;
+        self.sender.last_modification = last_id;
+        let keys = modified.into_iter().map(|entry| entry.key).collect();
+        self.step_publisher(PublisherInput::AggregatesModified { keys, last_id });
         self.submit_write(None, Self::read_modified);
     }
 
@@ -194,7 +197,7 @@ impl Simulator {
             }
             PublisherEffect::Publish { generation, requests } => self.publish_through_gate(generation, requests),
             PublisherEffect::LookUp { groups, lookups } => self.look_up(groups, lookups),
-            PublisherEffect::CheckStream => self.request_probe(),
+            PublisherEffect::CheckStream => self.check_stream(),
             PublisherEffect::AdvanceLastAck(at) => self.sender.last_ack = self.sender.last_ack.max(at),
             PublisherEffect::WakeAt(at) => self.set_alarm(at - self.system_time()),
             PublisherEffect::Telemetry(_) => {}

@@ -90,6 +90,8 @@ pub(super) struct Server {
     /// The messages up to this sequence have come from a backup or an earlier store, and no hole takes them.
     pub(super) synced_seq: u64,
     pub(super) clock_skew: Millis,
+    /// Whether the sender's connection outlasts a restart.
+    pub(super) is_behind_leaf_node: bool,
     /// Until this time, a replica without messages often responds to `STREAM.INFO` before the leader.
     pub(super) has_empty_replica_until: Millis,
     /// The number of publishes whose replies will be lost.
@@ -108,6 +110,7 @@ impl Server {
             former_stores: Vec::new(),
             synced_seq: 0,
             clock_skew,
+            is_behind_leaf_node: false,
             has_empty_replica_until: 0,
             acks_to_lose: 0,
             nanos: 0,
