@@ -14,8 +14,9 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
+pub(crate) use crate::platform::cpu_seconds;
 pub use crate::platform::procfs::resident_bytes_without_code;
-pub(crate) use crate::platform::procfs::{ResourceUsage, cpu_seconds, resident_bytes, resource_usage, wakeups};
+pub(crate) use crate::platform::procfs::{ResourceUsage, resident_bytes, resource_usage, wakeups};
 use crate::{LabError, cannot, platform, wait};
 
 /// A running child and its guard.

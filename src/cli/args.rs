@@ -193,7 +193,7 @@ impl JsonFlag {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct BenchArgs {
-    /// Benchmarks to run [default: all except link]
+    /// Benchmarks to run [default: all except link and operations]
     pub(super) measures: Vec<Benchmark>,
     /// Durability setting of the NATS servers
     #[arg(long, value_name = "SETTING", default_value = "default")]
@@ -201,6 +201,12 @@ pub(super) struct BenchArgs {
     /// Number of events in the backlog
     #[arg(long, default_value_t = 50_000)]
     pub(super) events: usize,
+    /// Number of aggregates in `operations` [default: one for every ten events]
+    #[arg(long)]
+    pub(super) aggregates: Option<usize>,
+    /// Size of a payload in `operations`
+    #[arg(long, value_name = "BYTES", default_value_t = 300)]
+    pub(super) payload: usize,
     /// Number of times to repeat each benchmark
     #[arg(long, default_value_t = 3)]
     pub(super) rounds: usize,
@@ -305,6 +311,8 @@ pub(super) enum Benchmark {
     Capture,
     /// Share of four slow links that the backlog of a sender or an inbox uses
     Link,
+    /// CPU time and memory of replays, refills, searches and other operations, at two sizes
+    Operations,
 }
 
 /// Splits the value of `--aggregate` into the type and the id.

@@ -29,6 +29,8 @@ pub(super) fn bench(options: BenchArgs) -> Result<Exit, CliError> {
             ServerProfile::R3 => bench::ServerProfile::R3,
         },
         events: options.events,
+        aggregates: options.aggregates,
+        payload: options.payload,
         rounds: options.rounds,
         duration: options.duration,
         history: bench::History { published: options.published, failed: options.failed, backoff: options.backoff },
@@ -42,9 +44,11 @@ pub(super) fn bench(options: BenchArgs) -> Result<Exit, CliError> {
     Ok(Exit::from(code))
 }
 
-/// Leaves out `link`, whose results depend on the imitated links rather than on this machine.
+/// Leaves out `link`, whose results depend on the imitated links rather than on this machine, and `operations`,
+/// which takes minutes by itself.
 fn default_benchmarks() -> Vec<Benchmark> {
-    Benchmark::value_variants().iter().copied().filter(|benchmark| *benchmark != Benchmark::Link).collect()
+    let is_default = |benchmark: &Benchmark| !matches!(benchmark, Benchmark::Link | Benchmark::Operations);
+    Benchmark::value_variants().iter().copied().filter(is_default).collect()
 }
 
 fn chosen_or_all<T: ValueEnum>(chosen: Vec<T>) -> Vec<T> {
@@ -87,6 +91,7 @@ fn measure(measure: Benchmark) -> bench::Benchmark {
         Benchmark::Tenants => bench::Benchmark::TENANTS,
         Benchmark::Capture => bench::Benchmark::CAPTURE,
         Benchmark::Link => bench::Benchmark::LINK,
+        Benchmark::Operations => bench::Benchmark::OPERATIONS,
     }
 }
 

@@ -1,5 +1,7 @@
 //! What the operator commands have in common. The submodules share these helpers through `use super::*`.
 
+#[cfg(target_os = "linux")]
+mod bench;
 mod refusals;
 mod reports;
 mod selectors;

@@ -73,6 +73,12 @@ impl Servers {
         self.0.iter().map(NatsServer::url).collect()
     }
 
+    /// Stops all servers, and then starts them again.
+    pub(super) fn restart(&mut self) -> Result<(), LabError> {
+        self.0.iter_mut().try_for_each(NatsServer::stop)?;
+        self.0.iter_mut().try_for_each(NatsServer::restart)
+    }
+
     /// Returns the total CPU seconds of all servers.
     pub(super) fn cpu_seconds(&self) -> Result<f64, LabError> {
         self.0.iter().map(NatsServer::cpu_seconds).sum()

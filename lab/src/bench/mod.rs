@@ -16,6 +16,7 @@ mod ingest;
 mod latency;
 mod link;
 mod memory;
+mod operations;
 mod report;
 mod resync;
 mod retention;
@@ -79,6 +80,8 @@ impl Benchmark {
     pub const CAPTURE: Self = Self("capture", capture::capture);
     /// The share of four slow links that the backlog of a sender or an inbox uses.
     pub const LINK: Self = Self("link", link::link);
+    /// CPU time and peak memory of the operations other than the drain, at two sizes, compared with the drain.
+    pub const OPERATIONS: Self = Self("operations", operations::operations);
 
     fn needs_server(&self) -> bool {
         self.0 != Self::WEBHOOK.0
@@ -94,6 +97,10 @@ pub struct BenchOptions {
     pub server: ServerProfile,
     /// The number of events in a backlog.
     pub events: usize,
+    /// The number of aggregates in `operations`. With `None`, each aggregate has ten events.
+    pub aggregates: Option<usize>,
+    /// The payload size in `operations`, in bytes.
+    pub payload: usize,
     /// How many times each comparison is repeated.
     pub rounds: usize,
     /// The duration of the latency, trickle, impact and idle benchmarks, and of such measurements in other ones.

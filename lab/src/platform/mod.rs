@@ -7,6 +7,6 @@ pub(crate) mod portable;
 pub(crate) mod procfs;
 
 #[cfg(target_os = "linux")]
-pub(crate) use linux::{is_in_memory, is_stopped, sync_filesystem};
+pub(crate) use linux::{cpu_seconds, is_in_memory, is_stopped, sync_filesystem};
 #[cfg(not(target_os = "linux"))]
-pub(crate) use portable::{is_in_memory, is_stopped, sync_filesystem};
+pub(crate) use portable::{cpu_seconds, is_in_memory, is_stopped, sync_filesystem};

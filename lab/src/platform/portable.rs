@@ -15,6 +15,12 @@ pub(crate) fn is_stopped(id: u32) -> Result<bool, LabError> {
     Ok(state(id)? == Some('T'))
 }
 
+/// Fails, because macOS has no clock for the CPU time of another process.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn cpu_seconds(_: u32) -> Result<f64, LabError> {
+    Err(LabError::failed("the CPU time of a process can be read only on Linux"))
+}
+
 /// Flushes all file systems.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn sync_filesystem(_: &std::path::Path) -> std::io::Result<()> {

@@ -15,16 +15,10 @@ pub(crate) fn first_ephemeral_port() -> Option<u16> {
     std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?.split_whitespace().next()?.parse().ok()
 }
 
-/// The unit of times in `/proc/*/stat`. It is 100 on every Linux ABI that Rust supports.
-const TICKS_PER_SECOND: f64 = 100.0;
-
-/// Returns a process's user and system CPU time in seconds, with a resolution of 10 ms.
-pub(crate) fn cpu_seconds(id: u32) -> Result<f64, LabError> {
-    let stat = proc_file(id, "stat")?;
-    // Skip the name in parentheses, which may contain spaces. utime and stime are fields 14 and 15 of the line.
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
-    let ticks: u64 = fields.iter().skip(11).take(2).filter_map(|f| f.parse::<u64>().ok()).sum();
-    Ok(ticks as f64 / TICKS_PER_SECOND)
+/// Returns whether a process has exited and is waiting to be reaped.
+pub(crate) fn is_zombie(id: u32) -> Result<bool, LabError> {
+    // The state follows the name in parentheses, which may contain any character.
+    Ok(proc_file(id, "stat")?.rsplit(") ").next().is_some_and(|rest| rest.starts_with('Z')))
 }
 
 /// Returns the bytes that a process has passed to `write` and its variants, which do not depend on the file system.
