@@ -39,26 +39,43 @@ impl ApplyJob<'_> {
     ) -> Result<HandlerResult> {
         self.enforcement.set(handler.enforcement())?;
         let key = self.inbox.dedupe_key(event);
-        let needs_savepoint = !handler.is_single_statement() || self.has_triggers;
-        if needs_savepoint {
-            self.tx.execute_cached("SAVEPOINT outboxd_message", []).step("create the savepoint for a message")?;
+        let run = || derived_ids::during(self.cause(event), || self.run_handler(message, event, handler));
+        if self.has_triggers {
+            return self.in_savepoint(|| self.run_once(&key, event, run));
         }
-        let recorded = self.insert_dedupe_record(&key, event);
-        let has_record = recorded.is_ok();
-        let result = match recorded {
-            Ok(true) => derived_ids::during(self.cause(event), || self.run_handler(message, event, handler))?,
-            Ok(false) => Ok(Disposition::Duplicate),
-            Err(error) => Err(self.blame_dedupe_table(error)?),
-        };
-        if needs_savepoint {
+        // A savepoint copies each page that changes in it, so the record is written outside and deleted after a failure.
+        self.run_once(&key, event, || {
+            // A failed statement rolls itself back.
+            let result = if handler.is_single_statement() { run()? } else { self.in_savepoint(run)? };
             if result.is_err() {
-                self.tx.execute_cached("ROLLBACK TO outboxd_message", []).step("roll back a message")?;
+                self.dedupe.delete(&key)?;
             }
-            self.tx.execute_cached("RELEASE outboxd_message", []).step("release the savepoint for a message")?;
-        } else if result.is_err() && has_record {
-            // A failed statement rolls itself back, so only the dedupe record has to be removed.
-            self.dedupe.delete(&key)?;
+            Ok(result)
+        })
+    }
+
+    /// Writes the dedupe record, and calls `run` unless the event is a duplicate.
+    fn run_once(
+        &self,
+        key: &str,
+        event: &InboundEvent<'_>,
+        run: impl FnOnce() -> Result<HandlerResult>,
+    ) -> Result<HandlerResult> {
+        match self.insert_dedupe_record(key, event) {
+            Ok(true) => run(),
+            Ok(false) => Ok(Ok(Disposition::Duplicate)),
+            Err(error) => self.blame_dedupe_table(error).map(Err),
         }
+    }
+
+    /// Calls `run`, and rolls back its changes if the handler fails.
+    fn in_savepoint(&self, run: impl FnOnce() -> Result<HandlerResult>) -> Result<HandlerResult> {
+        self.tx.execute_cached("SAVEPOINT outboxd_message", []).step("create the savepoint for a message")?;
+        let result = run()?;
+        if result.is_err() {
+            self.tx.execute_cached("ROLLBACK TO outboxd_message", []).step("roll back a message")?;
+        }
+        self.tx.execute_cached("RELEASE outboxd_message", []).step("release the savepoint for a message")?;
         Ok(result)
     }
 

@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use rusqlite::trace::{TraceEvent, TraceEventCodes};
+
 use super::*;
 use outboxd_inbox::commands::browse::WaitingId;
 use outboxd_inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerStateMachine};
@@ -273,4 +275,18 @@ fn failed_event_keeps_its_timer_beside_blocked_ones() {
     rig.pass(2 * RECHECK_INTERVAL);
     assert_eq!(rig.db.int("SELECT count(*) FROM inbox_events WHERE state = 'dead'"), 1);
     assert_eq!(rig.last.waiting.events, 49);
+}
+
+#[test]
+fn dedupe_record_is_written_outside_the_savepoint() {
+    static SAVEPOINTS: AtomicU64 = AtomicU64::new(0);
+    let count = |event: TraceEvent<'_>| {
+        if matches!(event, TraceEvent::Stmt(_, sql) if sql.starts_with("SAVEPOINT")) {
+            SAVEPOINTS.fetch_add(1, Ordering::Relaxed);
+        }
+    };
+    let mut db = Fixture::new(inbox_settings(&[("*", sql(STOCK))]));
+    db.conn.trace_v2(TraceEventCodes::SQLITE_TRACE_STMT, Some(count));
+    assert_eq!(db.apply(vec![event(1, "a", 1), event(2, "a", 1)]), [Disposition::Applied, Disposition::Duplicate]);
+    assert_eq!(SAVEPOINTS.load(Ordering::Relaxed), 1, "the duplicate is found before a savepoint is created");
 }
