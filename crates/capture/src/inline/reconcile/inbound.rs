@@ -84,27 +84,28 @@ fn triggers(plan: &TriggerPlan, version: i32) -> String {
         json_set(value, '$.new', excluded.value ->> 'new', '$.seq', excluded.value ->> 'seq'), excluded.value)";
     let prefix = literal(meta::BASELINE_INBOUND.of(format_args!("{}\n", plan.aggregate_type)).name());
     let hash = |row| format!("{HASH}({})", rows::as_payload(plan, row));
-    let record = |row: &str, old: &str, new: &str, condition: &str| {
-        format!(
-            "INSERT INTO outboxd_meta (key, value) SELECT {prefix} || {id}, \
-             json_object('series', random() | 1, 'old', {old}, 'new', {new}, 'seq', {END_OF_OUTBOX}) \
-             WHERE {id} IS NOT NULL AND {condition} ON CONFLICT (key) DO UPDATE SET value = {EXTEND};",
-            id = plan.id(row)
-        )
-    };
     let has_same_id = format!("{} IS {} COLLATE BINARY", plan.id("OLD"), plan.id("NEW"));
-    let inserted = record("NEW", "NULL", &hash("NEW"), "TRUE");
-    let deleted = record("OLD", "NULL", "NULL", "TRUE");
-    let updated = record("OLD", "NULL", "NULL", &format!("NOT ({has_same_id})"))
-        + &record("NEW", &format!("iif({has_same_id}, {}, NULL)", hash("OLD")), &hash("NEW"), "TRUE");
-    let create = |(event, body): (&str, String)| {
+    let has_new_id = format!("NOT ({has_same_id})");
+    let hash_before_update = format!("iif({has_same_id}, {}, NULL)", hash("OLD"));
+    // The conditions are in WHEN, because INSERT with a SELECT would build a temporary table for every row.
+    let create = |name: &str, event: &str, condition: &str, row: &str, old: &str, new: &str| {
         format!(
-            "CREATE TEMP TRIGGER {} AFTER {event} ON main.{} \
-             WHEN EXISTS (SELECT 1 FROM outboxd_meta WHERE key = {}) BEGIN {body} END;",
-            quote(&format!("{PREFIX}{version}_{event}_{}", plan.aggregate_type)),
-            quote(&plan.table),
-            literal(meta::INBOX_APPLIES.name())
+            "CREATE TEMP TRIGGER {name} AFTER {event} ON main.{table} \
+             WHEN {condition} AND {id} IS NOT NULL AND EXISTS (SELECT 1 FROM outboxd_meta WHERE key = {applies}) BEGIN \
+             INSERT INTO outboxd_meta (key, value) VALUES ({prefix} || {id}, \
+             json_object('series', random() | 1, 'old', {old}, 'new', {new}, 'seq', {END_OF_OUTBOX})) \
+             ON CONFLICT (key) DO UPDATE SET value = {EXTEND}; END;",
+            name = quote(&format!("{PREFIX}{version}_{name}_{}", plan.aggregate_type)),
+            table = quote(&plan.table),
+            id = plan.id(row),
+            applies = literal(meta::INBOX_APPLIES.name())
         )
     };
-    [("INSERT", inserted), ("UPDATE", updated), ("DELETE", deleted)].map(create).concat()
+    [
+        create("insert", "INSERT", "TRUE", "NEW", "NULL", &hash("NEW")),
+        create("update", "UPDATE", "TRUE", "NEW", &hash_before_update, &hash("NEW")),
+        create("rekey", "UPDATE", &has_new_id, "OLD", "NULL", "NULL"),
+        create("delete", "DELETE", "TRUE", "OLD", "NULL", "NULL"),
+    ]
+    .concat()
 }

@@ -214,6 +214,27 @@ fn changes_of_the_inbox_are_not_sent() {
 }
 
 #[test]
+fn key_that_the_inbox_changes_is_not_sent() {
+    let mut file = people();
+    file.as_inbox("UPDATE people SET id = 4 WHERE id = 1");
+    file.rebuild("UPDATE people SET name = 'Cyd' WHERE id = 3");
+    assert_eq!(file.verify(), ["people.snapshot 3"]);
+}
+
+#[test]
+fn records_of_the_inbox_need_no_temporary_table() {
+    let file = people();
+    let temporary_tables = || {
+        let mut program = file.conn.prepare("EXPLAIN UPDATE people SET name = 'Anna' WHERE id = 1").unwrap();
+        let opcodes = program.query_map([], |row| row.get::<_, String>("opcode")).unwrap();
+        opcodes.filter(|opcode| opcode.as_deref() == Ok("OpenEphemeral")).count()
+    };
+    let before = temporary_tables();
+    in_transaction(&file.conn, inbound::track).unwrap();
+    assert_eq!(temporary_tables(), before);
+}
+
+#[test]
 fn change_of_the_inbox_hides_no_other_change_to_its_row() {
     const TOUCH: &str = "UPDATE people SET name = name || '.'";
     let mut file = people();
