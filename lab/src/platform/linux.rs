@@ -1,36 +1,22 @@
 //! The implementation for Linux.
 
-use std::ffi::{c_int, c_long};
 use std::path::Path;
+use std::time::Duration;
+
+use nix::time::{ClockId, clock_getcpuclockid};
+use nix::unistd::Pid;
 
 use super::procfs::read_thread_files;
-use crate::{LabError, ensure};
-
-#[derive(Default)]
-#[repr(C)]
-struct Timespec {
-    seconds: c_long,
-    nanoseconds: c_long,
-}
-
-// SAFETY: these are the C library's signatures, and each function writes only through its reference.
-#[allow(unsafe_code, reason = "rustix cannot read the CPU clock of another process")]
-unsafe extern "C" {
-    safe fn clock_getcpuclockid(pid: c_int, clock: &mut c_int) -> c_int;
-    safe fn clock_gettime(clock: c_int, time: &mut Timespec) -> c_int;
-}
+use crate::LabError;
 
 /// Returns a process's user and system CPU time in seconds, including that of its exited threads. A process that has
 /// exited keeps its time until it is reaped.
 ///
 /// `/proc/*/stat` has the same time, but only in steps of 10 ms.
 pub(crate) fn cpu_seconds(id: u32) -> Result<f64, LabError> {
-    let message = || format!("cannot read the CPU time of process {id}");
-    let mut clock = 0;
-    ensure(clock_getcpuclockid(id.cast_signed(), &mut clock) == 0, message)?;
-    let mut time = Timespec::default();
-    ensure(clock_gettime(clock, &mut time) == 0, message)?;
-    Ok(time.seconds as f64 + time.nanoseconds as f64 / 1e9)
+    let time = clock_getcpuclockid(Pid::from_raw(id.cast_signed())).and_then(ClockId::now);
+    let time = time.map_err(|error| LabError::failed(format!("cannot read the CPU time of process {id}: {error}")))?;
+    Ok(Duration::from(time).as_secs_f64())
 }
 
 /// Returns whether all threads of a process are stopped by a signal.

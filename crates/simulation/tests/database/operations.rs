@@ -261,7 +261,7 @@ fn resumed_search_finds_the_same_age_as_a_new_one() {
         );
         let set = |columns: &str| db.run(&format!("UPDATE outbox_events SET {columns} WHERE {row}"));
         match below(12) {
-            0..=2 => drop(db.event(&format!("e{step}"), ["a", "b", "c"][below(3) as usize], step, -step)),
+            0..=2 => db.event(&format!("e{step}"), ["a", "b", "c"][below(3) as usize], step, -step),
             3 => set("status = 'failed', last_error = 'no'"),
             4 => set("status = 'pending', attempt_count = 0, available_at = created_at"),
             5 => set(&format!("available_at = '{later}'")),
