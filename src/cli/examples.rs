@@ -373,8 +373,9 @@ received. If the command is interrupted, run it again.
   outboxd inbox retry --all
   outboxd inbox retry --state waiting --all
 
-Each message is applied immediately. If it fails again, it remains a dead letter or keeps waiting,
+Each message is tried immediately. If it fails again, it remains a dead letter or keeps waiting,
 with the new error. A waiting event is retried only after the earlier events of its aggregate.
+The state "queued" means that the daemon has yet to post or apply the message.
 
 ## inbox replay
   outboxd inbox replay --type 'order.*' --dry-run

@@ -186,7 +186,7 @@ pub(crate) enum RowState {
     Repaired,
     /// Its handler has processed the message.
     Done,
-    /// The message is queued for HTTP delivery.
+    /// The message is queued for HTTP delivery, or behind an earlier event. It can still fail.
     Queued,
     /// The event had already stopped waiting.
     Gone,

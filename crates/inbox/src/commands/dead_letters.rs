@@ -20,7 +20,7 @@ use outboxd_store::suggest;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct DeadLetterRetry {
     pub id: i64,
-    /// [`RetryState::Done`] or [`RetryState::Dead`].
+    /// [`RetryState::Done`], [`RetryState::Queued`] or [`RetryState::Dead`].
     pub state: RetryState,
     /// A description of the result for the operator.
     pub detail: String,
@@ -70,7 +70,9 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> R
         LetterOutcome::Resolved(disposition) => {
             messages::close(tx, id, now)?;
             let is_posted = inbox.http_target(&event_type).is_some();
-            Ok(DeadLetterRetry { id, state: RetryState::Done, detail: describe(&disposition, is_posted, is_overtaken) })
+            let is_waiting = matches!(disposition, Disposition::Waiting(_));
+            let state = if is_waiting { RetryState::Queued } else { RetryState::Done };
+            Ok(DeadLetterRetry { id, state, detail: describe(&disposition, is_posted, is_overtaken) })
         }
         LetterOutcome::StillDead(obstacle) => {
             let reason = text::sanitize_reason(&explain(obstacle));

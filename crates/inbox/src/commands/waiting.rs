@@ -23,7 +23,7 @@ const STEP: &str = "change a waiting inbound event";
 pub enum RetryState {
     /// Its handler has processed it.
     Done,
-    /// It is queued for HTTP delivery.
+    /// It is queued for HTTP delivery or, if it was a dead letter, behind an earlier event.
     Queued,
     /// It had already stopped waiting, usually because the daemon retried it first.
     Gone,

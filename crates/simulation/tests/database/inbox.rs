@@ -892,7 +892,7 @@ fn retried_dead_letter_is_delivered_before_the_events_it_blocked() {
     tx.commit().unwrap();
     assert_eq!(
         (retried.state, retried.detail.as_str()),
-        (RetryState::Done, "it will be posted to the application again")
+        (RetryState::Queued, "it will be posted to the application again")
     );
     assert_eq!(fixture.events_to_post(), "e-a-1");
     fixture.complete_delivery("e-a-1", Ok(()));
@@ -917,7 +917,7 @@ fn dead_letter_of_a_removed_inbox_moves_with_its_blocked_events() {
     fixture.apply(vec![event(3, "a", 3)]);
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(left, &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
-    assert_eq!(dead_letters::retry(&tx, &inboxes, 1, NOW).unwrap().state, RetryState::Done);
+    assert_eq!(dead_letters::retry(&tx, &inboxes, 1, NOW).unwrap().state, RetryState::Queued);
     tx.commit().unwrap();
     for next in ["e-a-1", "e-a-2", "e-a-3"] {
         assert_eq!(fixture.events_to_post(), next);

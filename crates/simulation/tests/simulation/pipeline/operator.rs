@@ -104,7 +104,7 @@ impl Simulator {
         };
         self.log(|| format!("operator: retries {event_id}: {state:?}"));
         match state {
-            RetryState::Done => self.oracle.on_retried(event_id),
+            RetryState::Done | RetryState::Queued => self.oracle.on_retried(event_id),
             _ => self.make_handler_succeed(event_id),
         }
         self.observe_effects();
