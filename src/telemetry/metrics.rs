@@ -9,7 +9,7 @@
 use std::fmt::{Debug, Write as _};
 use std::hash::Hash;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -231,20 +231,27 @@ pub(crate) struct Totals {
 
 /// A snapshot of the delivery latency histogram: the number of events per bucket, from commit to acknowledgement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LatencyCounts([u64; DELIVERY_BUCKETS.len() + 1]);
+pub(crate) struct LatencyCounts {
+    /// The last bucket has the events above the highest bound.
+    buckets: [u64; DELIVERY_BUCKETS.len() + 1],
+    /// The latency of the slowest event since the previous snapshot.
+    slowest: Millis,
+}
 
 impl LatencyCounts {
     /// Returns the number of events.
     pub(crate) fn total(&self) -> u64 {
-        self.0.iter().sum()
+        self.buckets.iter().sum()
     }
 
-    /// Estimates a latency quantile in seconds for the events since `before`. Returns `None` if there were none.
+    /// Estimates a latency quantile in seconds for the events since `before`, which is the previous snapshot. Returns
+    /// `None` if there were none.
     ///
-    /// Values are interpolated linearly within a bucket. A quantile above the last bucket is reported as that bucket's
-    /// bound.
+    /// Values are interpolated linearly within a bucket, up to the slowest event. A quantile above the last bucket is
+    /// reported as that bucket's bound.
     pub(crate) fn quantile_since(&self, before: &Self, quantile: f64) -> Option<f64> {
-        let counts: Vec<u64> = self.0.iter().zip(before.0).map(|(now, before)| now.saturating_sub(before)).collect();
+        let counts: Vec<u64> =
+            self.buckets.iter().zip(before.buckets).map(|(now, before)| now.saturating_sub(before)).collect();
         let total: u64 = counts.iter().sum();
         if total == 0 {
             return None;
@@ -254,7 +261,8 @@ impl LatencyCounts {
         let mut lower = 0.0;
         for (count, bound) in counts.iter().map(|count| *count as f64).zip(DELIVERY_BUCKETS) {
             if count > 0.0 && below + count >= rank {
-                return Some(lower + (bound - lower) * (rank - below) / count);
+                let upper = bound.min(self.slowest as f64 / 1000.0);
+                return Some(lower + (upper - lower) * (rank - below) / count);
             }
             below += count;
             lower = bound;
@@ -263,21 +271,27 @@ impl LatencyCounts {
     }
 }
 
-/// The bucket counts of a delivery latency histogram plus an overflow bucket, because the library's histogram cannot be
-/// read.
+/// The counts of a delivery latency histogram, because the library's histogram cannot be read.
 #[derive(Debug, Default)]
-struct LatencyBuckets([AtomicU64; DELIVERY_BUCKETS.len() + 1]);
+struct LatencyBuckets(Mutex<LatencyCounts>);
 
 impl LatencyBuckets {
     /// Records the time from `created` to `acked` both here and in `histogram`.
     fn observe(&self, histogram: &Histogram, created: Millis, acked: Millis) {
-        let seconds = acked.saturating_sub(created).max(0) as f64 / 1000.0;
+        let latency = acked.saturating_sub(created).max(0);
+        let seconds = latency as f64 / 1000.0;
         histogram.observe(seconds);
-        self.0[DELIVERY_BUCKETS.partition_point(|bound| *bound < seconds)].fetch_add(1, Ordering::Relaxed);
+        let mut counts = self.0.lock();
+        counts.buckets[DELIVERY_BUCKETS.partition_point(|bound| *bound < seconds)] += 1;
+        counts.slowest = counts.slowest.max(latency);
     }
 
+    /// Begins a new search for the slowest event, so only the history may take snapshots.
     fn snapshot(&self) -> LatencyCounts {
-        LatencyCounts(self.0.each_ref().map(|count| count.load(Ordering::Relaxed)))
+        let mut counts = self.0.lock();
+        let snapshot = *counts;
+        counts.slowest = 0;
+        snapshot
     }
 }
 

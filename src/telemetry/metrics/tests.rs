@@ -63,6 +63,16 @@ fn quantiles_cover_deliveries_between_two_snapshots() {
 }
 
 #[test]
+fn no_quantile_is_above_the_slowest_event_of_its_interval() {
+    let metrics = Metrics::new();
+    metrics.delivered(0, 59_000);
+    let before = metrics.latency_counts();
+    (0..20).for_each(|_| metrics.delivered(0, 11_000));
+    let after = metrics.latency_counts();
+    assert_eq!([0.5, 1.0].map(|quantile| after.quantile_since(&before, quantile)), [Some(10.5), Some(11.0)]);
+}
+
+#[test]
 fn unreadable_statistics_are_nan_rather_than_stale() {
     let metrics = Metrics::new();
     let shared_status = SharedStatus::default();
