@@ -72,11 +72,15 @@ pub(crate) fn timeline(
         };
         add(time::parse(at), "published".into(), detail);
     }
-    // Entries without a time come first. The sort is stable, so entries with equal times keep their order.
+    entries.extend(webhooks::results(event).into_iter().map(|entry| (webhooks::sort_key(&entry), entry)));
+    // Entries of the stream without a time come first. The sort is stable, so entries with equal times keep their order.
     entries.sort_by_key(|(at, _)| *at);
     let waits = waits_for(line, event.behind.as_ref(), event.lease_expires_at.is_some(), status, now);
     let next = (!waits.is_empty()).then(|| TimelineEntry { at: None, what: "waiting".into(), detail: waits });
-    entries.into_iter().map(|(_, entry)| entry).chain(next).collect()
+    let mut waits = Vec::from_iter(next.into_iter().chain(webhooks::waits(event, status)));
+    // A pause or a schedule holds the event for every destination.
+    waits.dedup();
+    entries.into_iter().map(|(_, entry)| entry).chain(waits).collect()
 }
 
 /// Describes what a pending event is waiting for, as a phrase that follows "waiting". Empty for other events.

@@ -358,9 +358,18 @@ fn event_not_found(conn: &rusqlite::Connection, event: EventRef<'_>) -> StoreErr
     {
         return StoreError::NotFound(format!("{row}; {}", row.remedy()));
     }
+    if let EventRef::Id(id) = event
+        && let Ok(Some(AuditEntry { actor, .. })) = browse::find_discard(conn, id)
+    {
+        return StoreError::NotFound(format!(
+            "the event {id:?} was discarded by {actor}; the audit log has the reason"
+        ));
+    }
     let key = match event {
         EventRef::Id(id) => format!("the id {id:?}"),
         EventRef::Seq(seq) => format!("the sequence number {seq}"),
     };
-    StoreError::NotFound(format!("there is no event with {key}; retention may have removed it"))
+    StoreError::NotFound(format!(
+        "there is no event with {key}; retention, a discard or an erasure may have removed it"
+    ))
 }

@@ -6,17 +6,33 @@ use crate::telemetry::shared_status::LiveStatus;
 use outboxd_admin::reports::browse::{DeliveryOutcome, EventOverview, EventStatus, WebhookDelivery};
 use outboxd_event::{Millis, time};
 
+fn entry(at: Option<&str>, what: String, detail: String) -> TimelineEntry {
+    TimelineEntry { at: at.and_then(time::to_rfc3339), what, detail }
+}
+
+/// Returns the time by which an entry of a webhook is sorted. One without a time comes last.
+pub(super) fn sort_key(entry: &TimelineEntry) -> Millis {
+    entry.at.as_deref().and_then(time::parse).unwrap_or(Millis::MAX)
+}
+
 /// Returns the timeline of an event at the webhooks in `event.webhooks`, leaving out the stream.
 pub(crate) fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<TimelineEntry> {
-    let entry = |at: Option<&str>, what: String, detail: String| TimelineEntry {
-        at: at.and_then(time::to_rfc3339),
-        what,
-        detail,
-    };
     let mut entries = vec![entry(Some(&event.line.created_at), "committed".into(), super::COMMITTED.into())];
     for change in &event.operated {
         entries.push(entry(Some(&change.at), format!("{} by {}", change.verb, change.actor), change.detail.clone()));
     }
+    entries.extend(results(event));
+    if let Some(at) = &event.line.published_at {
+        entries.push(entry(Some(at), "published".into(), "every webhook is done with it".into()));
+    }
+    entries.sort_by_key(sort_key);
+    entries.extend(waits(event, status));
+    entries
+}
+
+/// Returns the latest error and the outcome at each webhook.
+pub(super) fn results(event: &EventOverview) -> Vec<TimelineEntry> {
+    let mut entries = Vec::new();
     for delivery in &event.webhooks {
         let Some(error) = &delivery.last_error else { continue };
         let attempts = count(delivery.attempt_count.unsigned_abs(), "attempt");
@@ -31,13 +47,13 @@ pub(crate) fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<Timeli
         let what = format!("{} at {}", outcome.label(), delivery.name);
         entries.push(entry(delivery.outcome_at.as_deref(), what, explain(outcome).into()));
     }
-    if let Some(at) = &event.line.published_at {
-        entries.push(entry(Some(at), "published".into(), "every webhook is done with it".into()));
-    }
-    entries.sort_by_key(|entry| entry.at.as_deref().and_then(time::parse).unwrap_or(Millis::MAX));
-    let waits = event.webhooks.iter().map(|delivery| waits_for(delivery, status)).filter(|waits| !waits.is_empty());
-    entries.extend(waits.map(|waits| entry(None, "waiting".into(), waits)));
     entries
+}
+
+/// Returns what the event is waiting for at each webhook.
+pub(super) fn waits(event: &EventOverview, status: &LiveStatus) -> Vec<TimelineEntry> {
+    let waits = event.webhooks.iter().map(|delivery| waits_for(delivery, status)).filter(|waits| !waits.is_empty());
+    waits.map(|waits| entry(None, "waiting".into(), waits)).collect()
 }
 
 fn explain(outcome: DeliveryOutcome) -> &'static str {

@@ -68,6 +68,9 @@ pub struct ListedEvent {
     pub waiting: u32,
     /// The earlier event of the same aggregate that this one is waiting for.
     pub behind: Option<BlockingEvent>,
+    /// The webhooks at which the event is pending or has failed. Absent if there is none, or the list is that of a webhook.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unfinished_webhooks: Vec<WebhookDelivery>,
     /// Whether the relay holds a lease on the event.
     #[serde(skip)]
     pub is_leased: bool,
@@ -91,13 +94,15 @@ pub fn list(
     // Find what each event blocks or is blocked by, as far as time allows.
     let mut blocking = Vec::new();
     let narrowed = filter.webhook.as_deref().map(|name| find_webhook(conn, name)).transpose()?;
-    let summarized = if store::is_summarizing(conn)? { store::list(conn)? } else { Vec::new() };
+    let all_webhooks = if narrowed.is_none() { store::list(conn)? } else { Vec::new() };
+    let is_summarizing = store::is_summarizing(conn)?;
     let read_blocking = || {
         for line in &lines {
+            let unfinished = webhooks::unfinished(conn, &all_webhooks, line, now)?;
             let (waiting, delivery) = match (&narrowed, line.status) {
                 (Some(webhook), _) => webhooks::listed(conn, webhook, line, now).map(|(n, at)| (n, Some(at)))?,
                 (None, EventStatus::Failed) => (count_blocked(conn, line)?, None),
-                (None, EventStatus::Pending) => (0, webhooks::first_owed(conn, &summarized, line, now)?),
+                (None, EventStatus::Pending) if is_summarizing => (0, webhooks::first_owed(&unfinished)),
                 (None, _) => (0, None),
             };
             let behind = match &delivery {
@@ -105,23 +110,23 @@ pub fn list(
                 None if line.status == EventStatus::Pending => find_blocker(conn, line)?,
                 None => None,
             };
-            blocking.push((waiting, behind, delivery));
+            blocking.push((waiting, behind, delivery, unfinished));
         }
         Ok(())
     };
     with_time_limit(conn, Some(time_limit), read_blocking)?;
     // Return at least one event, so that every search makes progress. The next search finds the rest again.
     if blocking.is_empty() {
-        blocking.push((0, None, None));
+        blocking.push((0, None, None, Vec::new()));
     }
     if blocking.len() < lines.len() {
         lines.truncate(blocking.len());
         next = lines.last().map(|line| SearchCursor { seq: line.seq, created_at: line.created_at.clone() });
     }
     let leased = lease::leased_rows(conn, now)?;
-    let shown = lines.into_iter().zip(blocking).map(|(line, (waiting, behind, delivery))| {
+    let shown = lines.into_iter().zip(blocking).map(|(line, (waiting, behind, delivery, unfinished_webhooks))| {
         let is_leased = line.status == EventStatus::Pending && leased.binary_search(&line.seq).is_ok();
-        ListedEvent { line, waiting, behind, is_leased, delivery }
+        ListedEvent { line, waiting, behind, unfinished_webhooks, is_leased, delivery }
     });
     Ok(EventPage { events: shown.collect(), next })
 }
@@ -243,6 +248,12 @@ fn find_blocker(conn: &Connection, line: &EventSummary) -> Result<Option<Blockin
     let query = |sql| conn.fetch_optional(sql, (&kind, &id, line.aggregate_version, line.seq), read).step(STEP);
     let failed = query(FAILED)?;
     if failed.is_some() { Ok(failed) } else { query(BEFORE) }
+}
+
+/// Returns the recent audit entry that has removed an event from the outbox, if there is one.
+pub fn find_discard(conn: &Connection, event_id: &str) -> Result<Option<AuditEntry>> {
+    let is_removal = |entry: &AuditEntry| matches!(entry.verb.as_str(), "events discard" | "events discard --pending");
+    Ok(audit_history(conn, event_id)?.into_iter().rfind(is_removal))
 }
 
 fn audit_history(conn: &Connection, event_id: &str) -> Result<Vec<AuditEntry>> {

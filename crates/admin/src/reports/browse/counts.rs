@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::search::search;
 use super::{EventFilter, EventSummary, StatusFilter};
+use outboxd_relay::webhook::store::{self, StoredWebhook};
 use outboxd_store::sqlite::connection::with_time_limit;
 use outboxd_store::sqlite::error::{Result, Step};
 
@@ -38,6 +39,18 @@ pub struct EventCounts {
     pub other_types: usize,
     /// The most rows that were read for one state: the newest for published events, and otherwise the oldest.
     pub scan_limit: u32,
+    /// The webhooks at which events that match the filter have failed, ignoring its `status`. Empty if the filter names a
+    /// webhook.
+    pub failed_at_webhooks: Vec<WebhookCount>,
+}
+
+/// The number of events at one webhook.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct WebhookCount {
+    pub name: String,
+    pub count: usize,
+    /// False if `count` is a lower bound.
+    pub complete: bool,
 }
 
 /// The number of events in each state.
@@ -95,7 +108,23 @@ pub fn counts(conn: &Connection, filter: &EventFilter, time_limit: Duration) -> 
     types.sort_by(|a, b| b.count.cmp(&a.count).then_with(|| a.event_type.cmp(&b.event_type)));
     let other_types = types.len().saturating_sub(MAX_TYPES);
     types.truncate(MAX_TYPES);
-    Ok(EventCounts { states, types, types_complete, other_types, scan_limit: MAX_ROWS })
+    let failed_at_webhooks = failed_at_webhooks(conn, filter, time_limit)?;
+    Ok(EventCounts { states, types, types_complete, other_types, scan_limit: MAX_ROWS, failed_at_webhooks })
+}
+
+fn failed_at_webhooks(conn: &Connection, filter: &EventFilter, time_limit: Duration) -> Result<Vec<WebhookCount>> {
+    let webhooks = if filter.webhook.is_none() { store::list(conn)? } else { Vec::new() };
+    let time_limit = time_limit.div_f64(webhooks.len().max(1) as f64);
+    let mut counts = Vec::new();
+    for StoredWebhook { name, .. } in webhooks {
+        let status = Some(StatusFilter::Failed);
+        let failed = EventFilter { status, webhook: Some(name.clone()), after: None, ..filter.clone() };
+        let (events, complete) = scan(conn, &failed, time_limit)?;
+        if !events.is_empty() {
+            counts.push(WebhookCount { name, count: events.len(), complete });
+        }
+    }
+    Ok(counts)
 }
 
 /// Returns the matching events among the first [`MAX_ROWS`], and whether those were all.

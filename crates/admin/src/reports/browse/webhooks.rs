@@ -106,17 +106,27 @@ fn describe(
     })
 }
 
-/// Returns the state of a pending event at the first webhook that has refused it, or else at the first that is owed it.
-pub(super) fn first_owed(
+/// Returns the state of an event at the webhooks at which it is pending or has failed.
+pub(super) fn unfinished(
     conn: &Connection,
     webhooks: &[StoredWebhook],
     line: &EventSummary,
     now: Millis,
-) -> Result<Option<WebhookDelivery>> {
-    let states: Vec<_> = webhooks.iter().map(|webhook| listed(conn, webhook, line, now)).collect::<Result<_>>()?;
-    let owed =
-        states.into_iter().map(|(_, delivery)| delivery).filter(|delivery| delivery.status == EventStatus::Pending);
-    Ok(owed.min_by_key(|delivery| delivery.last_error.is_none()))
+) -> Result<Vec<WebhookDelivery>> {
+    let mut deliveries = Vec::new();
+    for webhook in webhooks {
+        let state = event_state::at(conn, webhook, line.seq, &line.event_type)?;
+        if matches!(EventStatus::from(&state), EventStatus::Pending | EventStatus::Failed) {
+            deliveries.push(describe(conn, webhook, line, &ResolvedState { state, finish: None }, now)?);
+        }
+    }
+    Ok(deliveries)
+}
+
+/// Returns the first pending delivery that has been refused, or else the first that is pending.
+pub(super) fn first_owed(deliveries: &[WebhookDelivery]) -> Option<WebhookDelivery> {
+    let owed = deliveries.iter().filter(|delivery| delivery.status == EventStatus::Pending);
+    owed.min_by_key(|delivery| delivery.last_error.is_none()).cloned()
 }
 
 /// Returns the head of the event's queue, if that is an earlier event.
