@@ -17,6 +17,8 @@ const FILES: &[(&str, &str, &str)] = &[
     ("page.css", "text/css", include_str!("dashboard/page.css")),
     ("page.js", "text/javascript", include_str!("dashboard/page.js")),
     ("dom.js", "text/javascript", include_str!("dashboard/dom.js")),
+    ("notices.js", "text/javascript", include_str!("dashboard/notices.js")),
+    ("results.js", "text/javascript", include_str!("dashboard/results.js")),
     ("chart.js", "text/javascript", include_str!("dashboard/chart.js")),
     ("axes.js", "text/javascript", include_str!("dashboard/axes.js")),
     ("history.js", "text/javascript", include_str!("dashboard/history.js")),

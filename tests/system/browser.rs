@@ -72,18 +72,20 @@ impl Browser {
         self.call("POST", "/execute/sync", &json!({"script": script, "args": []}))
     }
 
+    /// Sends a command of the DevTools protocol.
+    pub(crate) fn devtools(&self, command: &str, parameters: Value) {
+        self.call("POST", "/goog/cdp/execute", &json!({"cmd": command, "params": parameters}));
+    }
+
     /// Sets the preferred color scheme and the viewport width.
     pub(crate) fn emulate(&self, dark: bool, width: u32) {
         let scheme = if dark { "dark" } else { "light" };
-        let chromium = |command: &str, parameters: Value| {
-            self.call("POST", "/goog/cdp/execute", &json!({"cmd": command, "params": parameters}));
-        };
-        chromium(
+        self.devtools(
             "Emulation.setEmulatedMedia",
             json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]}),
         );
         let size = json!({"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": width < 500});
-        chromium("Emulation.setDeviceMetricsOverride", size);
+        self.devtools("Emulation.setDeviceMetricsOverride", size);
     }
 
     /// Returns the console messages since the last call, such as script errors and Content Security Policy violations.

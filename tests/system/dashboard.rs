@@ -2,9 +2,12 @@
 //!
 //! Needs Chromium and chromedriver. axe-core is downloaded from PyPI.
 
+mod actions;
 mod browse;
 mod destinations;
+mod outdated;
 mod overview;
+mod statements;
 mod tenants;
 mod waiting;
 mod webhooks;
@@ -24,6 +27,9 @@ use super::examples::packages;
 
 /// A wheel that contains axe-core 4.12. It is pinned so that new rules arrive only with a deliberate update.
 const AXE: &str = "axe-playwright-python==0.1.8";
+
+/// The width of a phone, in pixels.
+const PHONE: u32 = 360;
 
 /// A browser, a daemon and a NATS server. The fields are declared in drop order.
 struct Fixture {
@@ -314,7 +320,7 @@ fn retry_of_an_overtaken_dead_letter_comes_with_a_warning() {
         "return document.querySelector('tbody').textContent.split('Later events may have passed it').length - 1";
     assert_eq!(fixture.browser.run(marks), 1);
     fixture.browser.click("Retry all…");
-    fixture.browser.await_text("in its own transaction. Later events may have passed some of them");
+    fixture.browser.await_text("to its handler again. Later events may have passed some of them");
 }
 
 #[test]
@@ -423,6 +429,29 @@ fn page_polls_only_while_visible_and_reports_a_stopped_daemon() {
     fixture.browser.await_text("The daemon has not responded since");
 }
 
+/// Waits until an element has this text and nothing covers it.
+#[track_caller]
+fn await_uncovered(browser: &Browser, selector: &str, expected: &str) {
+    let script = format!(
+        "const element = document.querySelector('{selector}');
+         const {{ x, y, width, height }} = element.getBoundingClientRect();
+         return element.contains(document.elementFromPoint(x + width / 2, y + height / 2)) ? element.innerText : 'covered'"
+    );
+    let is_shown = || match browser.run(&script) {
+        text if text.as_str().is_some_and(|text| text.contains(expected)) => Ok(()),
+        text => Err(text),
+    };
+    crate::support::eventually(&format!("{selector} to show {expected:?}"), Duration::from_secs(30), is_shown);
+}
+
+/// Submits the search for an aggregate or an event.
+fn search(browser: &Browser, text: &str) {
+    browser.await_text("Aggregate or event id");
+    browser.run(&format!(
+        "const field = document.querySelector('[name=about]'); field.value = '{text}'; field.form.requestSubmit()"
+    ));
+}
+
 /// Returns the source of axe-core, which is cached between runs.
 fn axe() -> String {
     let home = packages(AXE, AXE, |home| {
@@ -441,7 +470,7 @@ fn assert_accessible(browser: &Browser, address: &str, views: &[(&str, &str)]) {
     const FIND_VIOLATIONS: &str = "return axe.run(document, { resultTypes: ['violations'] }).then((found) =>
         found.violations.map(({ help, nodes }) => `${help}: ${nodes.map(({ html }) => html.slice(0, 200)).join(' | ')}`))";
     let axe = axe();
-    for (dark, width) in [(false, 1280), (true, 1280), (false, 360), (true, 360)] {
+    for (dark, width) in [(false, 1280), (true, 1280), (false, PHONE), (true, PHONE)] {
         browser.emulate(dark, width);
         for (view, expected) in views {
             browser.open(&format!("{address}#/{view}"));

@@ -4,17 +4,15 @@
 
 mod cloudevents;
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use outboxd_lab::node::Node;
-use outboxd_lab::process::Process;
-use outboxd_lab::server::unused_port;
 use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
-use rustix::process::Signal;
+
+use crate::nginx::{NAME, Nginx};
 
 /// Pinned, so that new checks arrive only with a deliberate upgrade.
 const SCHEMATHESIS: &str = "schemathesis==4.32.5";
@@ -124,66 +122,22 @@ fn producing_guide_example_posts_an_event() {
     );
 }
 
-/// Stops nginx on drop. `SIGTERM` makes the master process stop its workers too.
-struct Nginx(Process);
-
-impl Drop for Nginx {
-    fn drop(&mut self) {
-        let _ = self.0.signal(Signal::TERM).and_then(|()| self.0.wait(Duration::from_secs(10)));
-    }
-}
-
 #[test]
 fn documented_nginx_config_terminates_tls_for_the_unix_socket() {
-    const NAME: &str = "events.example.com";
     let dir = Workdir::new("proxy").expect("create work directory");
-    // nginx's workers run as another user.
-    std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o711)).expect("set permissions");
     let path_of = |name: &str| dir.path().join(name).display().to_string();
     let socket = path_of("http.sock");
-    let certificate = path_of("events.crt");
-    let key = path_of("events.key");
     let (node, listen) = daemon_at(dir.path(), &format!("unix:{socket}"), "");
     assert_eq!(listen, format!("unix:{socket}"));
     let token = node.cli(&["token", "shop", "produce"]).and_then(|output| output.ok()).expect("create token");
 
-    let names = [format!("/CN={NAME}"), format!("subjectAltName=DNS:{NAME}")];
-    let mut openssl = Command::new("openssl");
-    openssl.args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]);
-    openssl.args(["-subj", &names[0], "-addext", &names[1], "-out", &certificate, "-keyout", &key]);
-    let output = openssl.stdin(Stdio::null()).output().expect("openssl");
-    assert!(output.status.success(), "{}", combined_output(&output));
-
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/http.md"))
-        .expect("docs/reference/http.md");
-    let server =
-        page.split("```nginx\n").nth(1).and_then(|rest| rest.split("\n```").next()).expect("a block for nginx");
-    let port = unused_port().expect("free port");
-    let mut server = server.to_owned();
-    for (documented, local) in [
-        ("listen 443", format!("listen 127.0.0.1:{port}")),
-        ("/run/outboxd/http.sock", socket.clone()),
-        ("/etc/nginx/events.crt", certificate.clone()),
-        ("/etc/nginx/events.key", key),
-    ] {
-        assert!(server.contains(documented), "{documented}");
-        server = server.replace(documented, &local);
-    }
-    let temp_paths: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
-        .map(|kind| format!("{kind}_temp_path {};", path_of(kind)))
-        .concat();
-    let config = format!(
-        "daemon off; pid {}; error_log stderr; events {{}} http {{ access_log off; {temp_paths} {server} }}",
-        path_of("nginx.pid")
-    );
-    std::fs::write(path_of("nginx.conf"), config).expect("write file");
-    let nginx = Process::spawn(Command::new("nginx").args(["-c", &path_of("nginx.conf")]), "nginx").expect("nginx");
-    let _nginx = Nginx(nginx);
+    let nginx = Nginx::start(dir.path(), &socket);
+    let Nginx { port, certificate, .. } = &nginx;
 
     let address = format!("{NAME}:{port}");
     let curl = |arguments: &[&str], path: &str| {
         let mut curl = Command::new("curl");
-        curl.args(["-s", "-w", "%{http_code}", "--cacert", &certificate, "--resolve", &format!("{address}:127.0.0.1")]);
+        curl.args(["-s", "-w", "%{http_code}", "--cacert", certificate, "--resolve", &format!("{address}:127.0.0.1")]);
         let output = curl.args(arguments).arg(format!("https://{address}{path}")).stdin(Stdio::null()).output();
         combined_output(&output.expect("curl"))
     };

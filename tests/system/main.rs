@@ -29,6 +29,7 @@ mod namespaces;
 mod nats_disk;
 mod nats_versions;
 mod network_namespace;
+mod nginx;
 mod oldest_sqlite;
 mod package;
 mod pasted;

@@ -1,7 +1,7 @@
 // @ts-check
 // Counts by state and by event type above a list of events. Each count is a link that filters the list.
 
-import { h, number } from "./dom.js";
+import { count, h, number } from "./dom.js";
 
 /**
  * @typedef {"pending" | "retrying" | "published" | "failed"} State
@@ -12,6 +12,7 @@ import { h, number } from "./dom.js";
  * @property {boolean} types_complete
  * @property {number} other_types
  * @property {number} scan_limit
+ * @property {{ name: string, count: number, complete: boolean }[]} failed_at_webhooks
  *
  * @typedef {Partial<Record<State, number>>} Totals
  * @typedef {{ outbox: Totals, webhooks: (Totals & { name: string })[] }} Status
@@ -91,9 +92,22 @@ export function facets(counts, byState, filter, address, redraw) {
     "div",
     { class: "facets" },
     h("div", { class: "choice", role: "group", "aria-label": "State" }, states),
+    counts?.failed_at_webhooks.map((failed) => failedAtWebhook(failed, filter, address)),
     shown.length > 0 && h("div", { class: "types", role: "group", "aria-label": "Event type" }, types),
     counts && legend(counts, Object.values(byState).join("") + suffix),
   );
+}
+
+/**
+ * Leads to the matching events that have failed at a webhook, which the states of the outbox do not count.
+ * @param {Counts["failed_at_webhooks"][number]} failed
+ * @param {URLSearchParams} filter
+ * @param {(filter: URLSearchParams) => string} address
+ */
+function failedAtWebhook({ name, count: events, complete }, filter, address) {
+  const there = new URLSearchParams({ ...Object.fromEntries(filter), status: "failed", webhook: name });
+  const text = `${complete ? "" : "At least "}${count(events, "event")} failed at webhook ${name}`;
+  return h("a", { href: address(there), class: "badge failed", "data-key": `failed at ${name}` }, text);
 }
 
 /** Returns whether the reader has asked for all types. */

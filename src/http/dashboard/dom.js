@@ -9,8 +9,9 @@ export function svg(name, attributes, ...children) {
   return dress(document.createElementNS("http://www.w3.org/2000/svg", name), attributes, children);
 }
 
-/** A button that does `click`; `attributes` are the others. */
-export function button(name, click, attributes) {
+/** A button that does `act`. The second half of a double click is ignored, because another button may be there by then. */
+export function button(name, act, attributes) {
+  const click = (clicked) => clicked.detail < 2 && act(clicked);
   return h("button", { type: "button", click, ...attributes }, name);
 }
 
@@ -40,12 +41,18 @@ export function fill(root, parts) {
     const old = root.parts.get(name);
     if (old?.seen === seen) continue;
     const node = build(data);
-    const focused = old?.node.contains(document.activeElement) && document.activeElement.dataset.key;
+    const focused = old?.node.contains(document.activeElement) && selectorOf(document.activeElement);
     if (old) old.node.replaceWith(node);
     else root.append(node);
     root.parts.set(name, { seen, node });
-    if (focused) node.querySelector(`[data-key="${CSS.escape(focused)}"]`)?.focus({ preventScroll: true });
+    if (focused) node.querySelector(focused)?.focus({ preventScroll: true });
   }
+}
+
+/** Finds an element again after a rebuild, by its `data-key` or else by its `href`. */
+function selectorOf(element) {
+  const name = ["data-key", "href"].find((name) => element.hasAttribute(name));
+  return name && `[${name}="${CSS.escape(element.getAttribute(name))}"]`;
 }
 
 /** Milliseconds of RFC 3339, or of a column of the database, which is UTC. */

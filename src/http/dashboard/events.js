@@ -136,13 +136,23 @@ const place = (wanted) => {
 /** The options that select a list rather than filter it. */
 const SCOPE = ["status", "webhook"];
 
-/** Returns the option that finds a text: `order/4711`, the id of an aggregate of any type, or else the id of an event. */
-async function optionFor(text, ask) {
-  if (text.includes("/")) return "aggregate";
-  const found = await ask(`/v1/events?${new URLSearchParams({ aggregate_id: text, limit: 1 })}`);
-  if (!found || found.events.length > 0) return "aggregate_id";
-  const event = await ask(`/v1/events/${encodeURIComponent(text)}`);
-  return event ? "event" : "aggregate_id";
+/**
+ * Returns the options that find a text: `order/4711`, the id of an aggregate of any type, or else the id of an event, which
+ * opens above the list of its aggregate. Either id can have a slash too.
+ */
+async function optionsFor(text, ask) {
+  const names = text.includes("/") ? ["aggregate", "aggregate_id"] : ["aggregate_id"];
+  for (const name of names) {
+    const found = await ask(`/v1/events?${new URLSearchParams({ [name]: text, limit: 1 })}`);
+    if (!found || found.events.length > 0) return { [name]: text };
+  }
+  const found = await ask(`/v1/events/${encodeURIComponent(text)}`);
+  return found ? { ...aggregateOf(found.event), event: text } : { [names[0]]: text };
+}
+
+/** Returns the option that selects an event's aggregate. `aggregate` ends the type at the first slash. */
+function aggregateOf({ aggregate_type: type, aggregate_id: id }) {
+  return type.includes("/") ? { aggregate_id: id } : { aggregate: `${type}/${id}` };
 }
 
 function filter(options, { ask, go }) {
@@ -167,7 +177,9 @@ function filter(options, { ask, go }) {
     const wanted = new URLSearchParams(scope);
     const text = about.value.trim();
     if (type.value.trim()) wanted.set("type", type.value.trim());
-    if (text) wanted.set(await optionFor(text, ask), text);
+    const found = text ? await optionsFor(text, ask) : {};
+    for (const [name, value] of Object.entries(found)) wanted.set(name, value);
+    about.value = found.aggregate ?? found.aggregate_id ?? "";
     if (created.value === "range") {
       for (const end of [from, to]) if (end.value) wanted.set(end.name, new Date(end.value).getTime());
     } else if (created.value) wanted.set("within", created.value);
@@ -254,7 +266,10 @@ function list(found, options, tick, tools) {
         h("small", {}, `version ${row.aggregate_version}`),
       ],
     },
-    { name: "State", value: (row) => [statusBadge(row), h("small", {}, state(row, options.has("webhook")))] },
+    {
+      name: "State",
+      value: (row) => [statusBadge(row), h("small", {}, state(row, options.has("webhook"))), atWebhooks(row)],
+    },
     // The daemon sends previews only to those who may read payloads.
     ...(rows.some((row) => row.preview) ? [{ name: "Data", kind: "preview", value: preview }] : []),
     { name: "Committed", kind: "when", value: (row) => time(row.created_at) },
@@ -282,6 +297,15 @@ function state(row, isAtWebhook) {
   }
   const behind = row.waiting > 0 && ` ${count(row.waiting, "event")} ${row.waiting === 1 ? "is" : "are"} blocked behind it.`;
   return [row.last_error, row.last_error && ".", behind && h("b", {}, behind)];
+}
+
+/** Says at which webhooks an event is not as far as its status suggests. */
+function atWebhooks({ status, unfinished_webhooks: unfinished = [] }) {
+  const line = ({ name, status, last_error: error, behind }) => {
+    const why = behind ? linked(`behind ${behind.event_id} (${behind.status})`, behind) : error;
+    return h("div", { class: "elsewhere" }, h("span", { class: `badge ${status}` }, `${status} at ${name}`), h("small", {}, why));
+  };
+  return unfinished.filter((delivery) => delivery.status === "failed" || status !== "pending").map(line);
 }
 
 /** Text in which the event that it names can be opened. */
@@ -312,7 +336,7 @@ export function whole(root, { event: of, timeline }, tools, webhook) {
       "dl",
       { class: "whole" },
       fact("Event id", h("span", { class: "id" }, of.event_id)),
-      fact("Aggregate", h("a", { href: `#/events?${new URLSearchParams({ aggregate })}`, class: "id" }, aggregate)),
+      fact("Aggregate", h("a", { href: `#/events?${new URLSearchParams(aggregateOf(of))}`, class: "id" }, aggregate)),
       fact("Version", number(of.aggregate_version)),
       fact("Webhook", webhook && [webhook, " · ", h("a", { href: everywhere }, "Show all destinations")]),
       fact(

@@ -122,8 +122,8 @@ export function actions(acts, noun, all, { confirm, redraw }) {
   );
 }
 
-/** Returns the aggregate of a dead letter, or its subject if it has none. */
-function about({ aggregate_type: type, aggregate_id: id, aggregate_version: version, subject }) {
+/** Returns the aggregate of an inbound message, or its subject if it has none. */
+export function about({ aggregate_type: type, aggregate_id: id, aggregate_version: version, subject }) {
   if (id === null) return h("span", { class: "id" }, subject);
   return [
     h("span", { class: "id" }, type === null ? id : `${type}/${id}`),
@@ -137,7 +137,7 @@ export function inbox(root, { letters }, tools) {
     ? " Later events may have passed some of them, so a retry can bring back an older state."
     : "";
   const acts = [
-    { name: "Retry", verb: "inbox_retry", why: `Each message is applied now, in its own transaction.${overtaken}` },
+    { name: "Retry", verb: "inbox_retry", why: `Each message goes to its handler again.${overtaken}` },
     { name: "Discard", verb: "inbox_discard" },
   ];
   const payload = (row) =>
@@ -151,6 +151,7 @@ export function inbox(root, { letters }, tools) {
       kind: "name",
       value: (row) => [
         h("b", {}, row.event_type ?? "Unknown type"),
+        h("small", {}, `dead letter ${row.id}`),
         h("small", { class: "id" }, row.event_id ?? "no event id"),
       ],
     },
@@ -187,11 +188,17 @@ export function inbox(root, { letters }, tools) {
   ]);
 }
 
+/** The end of a pause is stored in UTC. */
+function auditDetail({ verb, detail }) {
+  const end = verb === "pause" && detail.match(/^until (\d.*)$/)?.[1];
+  return end ? ["until ", time(end)] : detail;
+}
+
 export function audit(root, { changes }, tools) {
   const columns = [
     { name: "Action", kind: "name", value: (row) => [h("b", {}, row.verb), h("small", {}, row.actor)] },
     { name: "Target", value: (row) => h("span", { class: "id cut", title: row.target }, row.target) },
-    { name: "Detail", value: (row) => row.detail },
+    { name: "Detail", value: auditDetail },
     { name: "Time", kind: "when", value: (row) => time(row.at) },
   ];
   fill(root, [

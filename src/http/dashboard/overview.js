@@ -179,8 +179,8 @@ function lines(log) {
     "section",
     { "aria-labelledby": "log" },
     h("h2", { id: "log" }, "Recent warnings and errors"),
-    log.length === 0
-      ? h("p", { class: "note" }, "None since startup.")
+    !log?.length
+      ? h("p", { class: "note" }, log ? "None since startup." : "Not loaded.")
       : h(
           "ul",
           { class: "log" },

@@ -5,8 +5,10 @@ import { button, count, fill, h, instant, number, time, when } from "./dom.js";
 import * as outbox from "./events.js";
 import { initialRange, RANGES } from "./history.js";
 import * as lists from "./lists.js";
+import { raiseNotices, say, warnOutdated } from "./notices.js";
 import { overview } from "./overview.js";
 import * as requests from "./requests.js";
+import { describePause, describeRows, isUnchanged } from "./results.js";
 import { scopedPath, tenant } from "./scope.js";
 import * as tenants from "./tenants.js";
 import * as waiting from "./waiting.js";
@@ -15,6 +17,10 @@ import { failures } from "./webhooks.js";
 const STATUS_EVERY = 2000;
 const HISTORY_EVERY = 10000;
 const LIST_EVERY = 5000;
+
+/** After this time without its status, the page says that the daemon is not responding. The request goes on. */
+const PATIENCE = 2500;
+const TIMEOUT = 15000;
 
 /** A round rests at least this many times as long as its queries took, so that it costs the daemon 1% of a core. */
 const COST_FACTOR = 100;
@@ -27,7 +33,7 @@ const MOST = 500;
 const part = ({ verb }) => (verb === "inbox_retry" ? 4 : 1000);
 
 const main = document.getElementById("main");
-const nothing = () => ({ status: null, span: range(), history: { hour: [], day: [] }, log: [], rows: first() });
+const nothing = () => ({ status: null, span: range(), history: { hour: [], day: [] }, log: null, rows: first() });
 let known = nothing();
 
 // ---- the key of `outboxd dashboard`, for as long as this tab is open
@@ -54,20 +60,32 @@ class Refused extends Error {
   }
 }
 
-/** Adds the time that the daemon spent on the query to `cost.ms`. */
-async function request(path, order, cost = { ms: 0 }) {
-  const used = key();
+/** Sends a request with a key. Throws `Refused` only if the daemon itself has responded. */
+async function send(used, path, order) {
+  // A header cannot hold other characters.
+  if (used && !/^[!-~]+$/.test(used)) throw new Refused(401, "this is not a key");
   const headers = used ? { Authorization: `Bearer ${used}` } : {};
   const options = order
     ? { method: "POST", body: JSON.stringify(order), headers: { ...headers, "Content-Type": "application/json" } }
     : { headers };
-  const response = await fetch(scopedPath(path), { ...options, signal: AbortSignal.timeout(15000) });
-  cost.ms += Number(response.headers.get("Server-Timing")?.match(/dur=([\d.]+)/)?.[1] ?? 0);
-  const body = await response.json().catch(() => ({}));
+  const response = await fetch(scopedPath(path), { ...options, signal: AbortSignal.timeout(TIMEOUT) });
+  const ms = Number(response.headers.get("Server-Timing")?.match(/dur=([\d.]+)/)?.[1] ?? 0);
+  if (response.ok) return { body: await response.json(), ms };
+  const { detail } = await response.json().catch(() => ({}));
+  // A proxy responds in this way if it cannot reach the daemon.
+  if (!detail && response.status >= 500) throw new Error(`HTTP ${response.status}`);
+  throw new Refused(response.status, detail ?? `the server returned HTTP ${response.status}`);
+}
+
+/** Adds the time that the daemon spent on the query to `cost.ms`. */
+async function request(path, order, cost = { ms: 0 }) {
+  const used = key();
+  const { body, ms = 0, error } = await send(used, path, order).catch((error) => ({ error }));
+  cost.ms += ms;
   // The response to an earlier key says nothing about the present one, and must not fill a locked page.
   if (isLocked || used !== key()) throw new Refused(401, "the key has changed");
-  if (response.status === 401) lock(Boolean(used));
-  if (!response.ok) throw new Refused(response.status, body.detail ?? `the daemon returned HTTP ${response.status}`);
+  if (error?.status === 401) lock(Boolean(used));
+  if (error) throw error;
   return body;
 }
 
@@ -81,16 +99,18 @@ async function ask(path, order) {
   }
 }
 
-function excuse(error, done = 0) {
-  const why = error instanceof Refused ? error.message : "The daemon is not responding.";
-  if (error.status !== 401 || done > 0) say(done > 0 ? `${number(done)} processed, the rest unchanged: ${why}` : why, true);
+const reason = (error) => (error instanceof Refused ? error.message : "The daemon is not responding.");
+
+/** A refused key needs no message, because it locks the page. */
+function excuse(error) {
+  if (error.status !== 401) say(reason(error), true);
 }
 
 // ---- what is asked for by and by, and only while the page is seen
 
 const rounds = [];
 
-/** `round` answers whether it goes on at once; `null`: there was nothing to ask. Its requests add to the cost that it gets. */
+/** `round` answers whether it goes on at once. Its requests add to the cost that it gets. */
 function every(pace, round) {
   let timer = 0;
   const turn = async () => {
@@ -100,10 +120,9 @@ function every(pace, round) {
     const cost = { ms: 0 };
     try {
       isOn = await round(cost);
-      if (isOn !== null) lost(false);
+      report(turn, null);
     } catch (error) {
-      // an answer, even a refusal, is a sign of life
-      lost(!(error instanceof Refused) || error.status === 503 ? error : false);
+      report(turn, error);
     }
     clearTimeout(timer);
     timer = setTimeout(turn, isOn ? 0 : Math.max(pace, cost.ms * COST_FACTOR));
@@ -114,20 +133,34 @@ function every(pace, round) {
 
 document.addEventListener("visibilitychange", () => rounds.forEach((turn) => turn()));
 
-let silent = null;
-function lost(error) {
-  const place = document.getElementById("lost");
-  if (isLocked) error = false;
-  if (!error) silent = null;
-  else silent ??= Date.now();
-  place.hidden = !error;
-  const text =
-    error &&
-    (error instanceof Refused
-      ? `The daemon cannot read its database: ${error.message}`
-      : `The daemon has not responded since ${when(silent)}. The data shown is from that time.`);
-  if (error && place.textContent !== text) place.textContent = text;
-  document.body.classList.toggle("stale", Boolean(error));
+/** The rounds whose latest turn has failed, each with its error. */
+const failing = new Map();
+
+/** Notes the result of a round. A refused key and a missing tenant have pages of their own. */
+function report(round, error) {
+  const hadFailed = failing.has(round);
+  const hasFailed = Boolean(error) && !isLocked && error.status !== 401 && error.status !== 404;
+  if (hasFailed) failing.set(round, error);
+  else failing.delete(round);
+  if (!hadFailed && !hasFailed) return;
+  if (round === readStatus && !hasFailed) {
+    const others = [...failing.keys()];
+    failing.clear();
+    others.forEach((turn) => turn());
+  }
+  warnOutdated(outdated());
+  frame();
+  draw();
+}
+
+/** Says why the page is out of date, or returns an empty text. */
+function outdated() {
+  const [first] = failing.values();
+  const error = failing.get(readStatus);
+  if (!error) return first ? `A part of this page is out of date: ${reason(first)}` : "";
+  if (error instanceof Refused) return `The daemon cannot report its state: ${error.message}`;
+  if (!known.status) return "The daemon is not responding.";
+  return `The daemon has not responded since ${when(known.statusAt)}. The data shown is from that time.`;
 }
 
 function gone(error) {
@@ -141,7 +174,9 @@ function gone(error) {
 
 const readStatus = every(STATUS_EVERY, async () => {
   const isFirst = !known.status;
-  known.status = await request("/v1/status").catch(gone);
+  const late = setTimeout(() => report(readStatus, new Error("late")), PATIENCE);
+  const status = await request("/v1/status").catch(gone).finally(() => clearTimeout(late));
+  Object.assign(known, { status, statusAt: Date.now() });
   known.span ??= initialRange(known.status);
   if (hasTenants() && route().view === "overview") {
     // If this fails, the status still names the tenants with a problem.
@@ -153,33 +188,33 @@ const readStatus = every(STATUS_EVERY, async () => {
 });
 
 const readHistory = every(HISTORY_EVERY, async () => {
-  if (tenant !== null) return null;
+  if (tenant !== null) return;
   const hour = known.history.hour;
   const newer = await request(`/v1/history?since=${hour.at(-1)?.at ?? 0}`);
   known.history.hour = [...hour, ...newer].filter(
     (sample) => sample.at > newer.at(-1)?.at - 3600000 || newer.length === 0,
   );
   if (known.span === "day") known.history.day = await request("/v1/history?span=day");
-  known.log = await request("/v1/log").catch((error) => (error.status === 403 ? [] : Promise.reject(error)));
+  known.log = await request("/v1/log");
   if (route().view === "overview") draw();
 });
 
 let looks = 0;
 const readList = every(LIST_EVERY, async (cost) => {
   const { view, options } = route();
-  if (!(view in views)) return null;
+  if (!(view in views)) return false;
   looks += 1;
   const [look, of] = [looks, list()];
-  const last = known.list?.of === of ? known.list.data : null;
+  const last = known.list?.of === of && !known.list.isDue ? known.list.data : null;
   const data = await views[view]
     .read((path) => request(path, undefined, cost), options, last)
     .catch((error) => ([400, 403, 404, tenant && 503].includes(error.status) ? error : Promise.reject(error)));
-  if (data === last) return null;
+  if (data === last) return false;
   // a later look is under way
   if (look !== looks) return false;
   // A list that is refreshed rarely says how old it is.
   if (data.found && cost.ms * COST_FACTOR > 2 * LIST_EVERY) data.found.slowAt = Date.now();
-  known.list = { view, of, data };
+  known.list = { view, of, options, data };
   draw();
   return data.found?.isOn;
 });
@@ -187,19 +222,18 @@ const readList = every(LIST_EVERY, async (cost) => {
 /** Counts are read apart from the list, so that neither waits for the other and a failure leaves the list intact. */
 const readCounts = every(LIST_EVERY, async (cost) => {
   const { view, options } = route();
-  if (views[view]?.read !== events) return null;
+  if (views[view]?.read !== events) return;
   const of = list();
   const counts = await request(`/v1/event-counts?${outbox.query(options)}`, undefined, cost).catch(() => null);
   if (of === list()) {
     known.counts = counts;
     draw();
   }
-  return null;
 });
 
 /** The list from its beginning, also where a long search would rest. */
 function again() {
-  if (known.list) known.list.of = null;
+  if (known.list) known.list.isDue = true;
   readCounts();
   return readList();
 }
@@ -318,8 +352,11 @@ const tools = {
 let shown = "";
 function draw() {
   if (isLocked) return;
-  const { view, path, options } = route();
-  const data = known.list?.view === view ? known.list.data : null;
+  const { view, path } = route();
+  // Until the next list arrives, the previous one stays with its own filter and heading.
+  let { data, options } = known.list?.view === view ? known.list : {};
+  const isMissing = view in views && known.list?.of !== list();
+  if (isMissing && (failing.has(readStatus) || failing.has(readList))) data = new Error("This list could not be loaded.");
   const wanted = data instanceof Error ? `${view}, refused` : view;
   if (shown !== wanted) {
     main.replaceChildren();
@@ -335,12 +372,17 @@ function draw() {
 /** Head and foot of the page. */
 function frame() {
   const { status } = known;
-  if (!status) return;
+  const outage = failing.has(readStatus) ? "(!) Out of date · " : "";
+  if (!status) {
+    document.title = `${outage}outboxd`;
+    return;
+  }
   const { view } = route();
   const { troubles, database, host } = status;
   // the folder tells one db.sqlite3 from another
   const file = tenant ?? (database.path.split("/").slice(-2).join("/") || "outboxd");
-  document.title = `${troubles.length > 0 ? `(${troubles.length}) ` : ""}${file} on ${host} · outboxd`;
+  const problems = troubles.length > 0 ? `(${troubles.length}) ` : "";
+  document.title = `${outage || problems}${file} on ${host} · outboxd`;
   fill(document.getElementById("node"), [
     ["file", file, () => h("b", { title: database.path }, file)],
     ["host", host, () => h("span", {}, ` on ${host}`)],
@@ -394,46 +436,34 @@ function frame() {
 
 // ---- what a person does
 
+/** The orders that are running, so that a second click does not repeat one. */
+const running = new Set();
+
 async function order(wanted) {
-  const results = [];
-  let left = wanted.ids;
+  const text = JSON.stringify(wanted);
+  if (running.has(text)) return;
+  running.add(text);
+  const rows = [];
   try {
-    do {
-      if (results.length > 0) say(`${number(results.length)} of ${number(wanted.ids.length)} processed …`);
-      const result = await request("/v1/operate", left ? { ...wanted, ids: left.slice(0, part(wanted)) } : wanted);
-      if (!left) {
-        say(outcome(wanted, result));
-        break;
-      }
-      results.push(...result);
-      left = left.slice(part(wanted));
-    } while (left.length > 0);
-    if (left) said(wanted, results);
+    if (wanted.ids) await change(wanted, rows);
+    else say(describePause(wanted, await request("/v1/operate", wanted)));
     lists.forget();
   } catch (error) {
-    excuse(error, results.length);
+    const rest = error instanceof Refused ? error.message : `${reason(error)} The action may still take effect.`;
+    if (rows.length > 0) say(`${describeRows(rows)} The rest has no result: ${rest}`, true);
+    else if (error.status !== 401) say(rest, true);
   }
-  await Promise.all([readStatus(), again(), event()]);
+  await Promise.all([readStatus(), again(), event()]).finally(() => running.delete(text));
 }
 
-/** What became of each row, in a sentence. */
-function said({ verb }, result) {
-  const left = result.filter(({ state }) => state === "left" || state === "dead");
-  const done = result.length - left.length;
-  const word = verb.endsWith("discard") ? "discarded" : verb.startsWith("events") ? "requeued" : "applied";
-  const parts = [
-    done > 0 && `${number(done)} ${word}.`,
-    left.length > 0 && `${number(left.length)} unchanged: ${left[0].detail}`,
-  ];
-  say(parts.filter(Boolean).join(" "), left.length > 0);
-}
-
-function outcome({ verb, webhook }, result) {
-  if (result.relay_paused) return `Webhook ${webhook} resumed, but publishing is still paused.`;
-  if (result.paused_webhooks?.length > 0) return `Publishing resumed. Still paused: ${result.paused_webhooks.join(", ")}.`;
-  if (verb === "resume") return `${webhook ? `Webhook ${webhook}` : "Publishing"} resumed.`;
-  if (webhook) return `Webhook ${webhook} is paused${result.obeyed ? "" : ", but requests in flight may still arrive"}.`;
-  return result.obeyed ? "Publishing is paused." : "Publishing is paused, but events in flight may still be published.";
+/** Sends an order in parts, and adds the result of each to `rows`. */
+async function change(wanted, rows) {
+  const size = part(wanted);
+  for (let start = 0; start < wanted.ids.length; start += size) {
+    if (start > 0) say(`${number(start)} of ${number(wanted.ids.length)} …`);
+    rows.push(...(await request("/v1/operate", { ...wanted, ids: wanted.ids.slice(start, start + size) })));
+  }
+  say(describeRows(rows), rows.some(isUnchanged));
 }
 
 /** The ids of all rows that match, oldest first, also of those that are not shown; `null` where they cannot be had. */
@@ -456,17 +486,6 @@ async function matches(path, id, place = id) {
   }
 }
 
-let silence = 0;
-function say(text, isBad = false) {
-  const place = document.getElementById("said");
-  place.textContent = text;
-  place.className = isBad ? "bad" : "good";
-  clearTimeout(silence);
-  silence = setTimeout(() => {
-    place.textContent = "";
-  }, 8000);
-}
-
 /** A dialog that is gone when it is closed. */
 function dialog(label, ...content) {
   const close = button("×", () => box.close(), { class: "close", "aria-label": "Close" });
@@ -474,7 +493,10 @@ function dialog(label, ...content) {
     "dialog",
     {
       "aria-labelledby": label,
-      close: () => box.remove(),
+      close: () => {
+        raiseNotices();
+        box.remove();
+      },
       click: (at) => {
         if (at.target === box) box.close();
       },
@@ -483,15 +505,22 @@ function dialog(label, ...content) {
   );
   document.body.append(box);
   box.showModal();
+  raiseNotices();
   return box;
 }
 
-/** A dialog with a form, whose elements `answer` gets. `send` and `cancel` name its buttons; the first has `attributes`. */
-function question(label, { title, text, fields, send, cancel, ...attributes }, answer) {
-  const submit = (submitted) => {
+/**
+ * A dialog with a form, whose elements `answer` gets. `send` and `cancel` name its buttons; the first has `attributes`.
+ * The dialog stays open if `check` returns an objection.
+ */
+function question(label, { title, text, fields, send, cancel, check, ...attributes }, answer) {
+  const submit = async (submitted) => {
     submitted.preventDefault();
+    const { elements } = submitted.target;
+    const objection = check && (await check(elements));
+    if (objection) return say(objection, true);
     box.close();
-    answer(submitted.target.elements);
+    answer(elements);
   };
   const box = dialog(
     label,
@@ -571,7 +600,8 @@ function lock(hasEnded) {
   known = nothing();
   shown = "";
   lists.forget();
-  lost(false);
+  failing.clear();
+  warnOutdated("");
   for (const box of document.querySelectorAll("dialog")) box.close();
   for (const place of ["node", "views", "main", "footer"].map((id) => document.getElementById(id))) {
     place.replaceChildren();
@@ -595,8 +625,25 @@ function lock(hasEnded) {
 /** Shows the page with the key that has just been stored. */
 function unlock() {
   isLocked = false;
+  say("");
   rounds.forEach((turn) => turn());
   navigate();
+}
+
+/** Returns the key in a URL, or else the whole text. */
+function keyIn(text) {
+  const given = text.trim();
+  return new URLSearchParams(given.split("#")[1] ?? "").get("key") ?? given;
+}
+
+/** Returns why the daemon does not accept a key, if it does not. */
+async function objectionTo(given) {
+  try {
+    await send(given, "/v1/log");
+    return null;
+  } catch (error) {
+    return error.status === 401 ? "This is not a valid key or token." : reason(error);
+  }
 }
 
 function askForKey() {
@@ -614,10 +661,10 @@ function askForKey() {
     ),
     fields: h("label", {}, "URL, key or token", h("input", field)),
     send: "Unlock",
+    check: (elements) => objectionTo(keyIn(elements.key.value)),
   };
   question("unlocking", asked, (elements) => {
-    const given = elements.key.value.trim();
-    sessionStorage.setItem("key", new URLSearchParams(given.split("#")[1] ?? "").get("key") ?? given);
+    sessionStorage.setItem("key", keyIn(elements.key.value));
     unlock();
   });
 }
@@ -661,7 +708,6 @@ async function event(cost) {
 
 every(STATUS_EVERY, async (cost) => {
   if (open) await event(cost);
-  return null;
 });
 
 /** The address without the event. */

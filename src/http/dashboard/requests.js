@@ -95,7 +95,12 @@ function events(request, webhook, wanted) {
     return h(
       "div",
       {},
-      h("a", { href }, h("b", {}, details.event_type), h("small", { class: "id" }, event)),
+      h(
+        "a",
+        { href, "data-key": `${request.at} ${event}` },
+        h("b", {}, details.event_type),
+        h("small", { class: "id" }, event),
+      ),
       h("small", { class: "id" }, `${details.aggregate_type}/${details.aggregate_id}`),
     );
   });

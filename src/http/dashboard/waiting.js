@@ -2,7 +2,7 @@
 // The Waiting page: inbound events that cannot be applied yet, grouped by reason and listed one by one.
 
 import { button, count, fill, h, number, span } from "./dom.js";
-import { actions, empty, heading, listing, ticked, ticks } from "./lists.js";
+import { about, actions, empty, heading, listing, ticked, ticks } from "./lists.js";
 
 /**
  * @typedef {object} Cause The fields that groups and events share.
@@ -27,7 +27,7 @@ import { actions, empty, heading, listing, ticked, ticks } from "./lists.js";
 const FILTERS = ["inbox", "type", "reason"];
 
 const ACTIONS = [
-  { name: "Retry", verb: "waiting_retry", why: "Each event is applied now, after the earlier ones of its aggregate." },
+  { name: "Retry", verb: "waiting_retry", why: "Each event is tried now, after the earlier ones of its aggregate." },
   { name: "Discard", verb: "waiting_discard" },
 ];
 
@@ -39,6 +39,12 @@ const age = (row) => (row.age_seconds === null ? "unknown" : span(Math.round(row
 
 /** @param {Cause} row */
 const kind = (row) => [h("b", {}, row.event_type), h("small", {}, row.handler ?? "no handler")];
+
+/**
+ * Names the head of an aggregate: a waiting event such as `w7`, or the number of a dead letter.
+ * @param {string} id
+ */
+const head = (id) => (id.startsWith("w") ? id : h("a", { href: "#/inbox" }, `dead letter ${id}`));
 
 /**
  * Reads the groups and the first events that match the filter in the address.
@@ -79,8 +85,9 @@ function reasons({ events, groups }, tools) {
  */
 function events(rows, tools) {
   const reason = (/** @type {Row} */ { id, reason, behind, failures, event_id }) => {
-    const facts = [id, event_id, behind && `behind ${behind}`, failures > 0 && count(failures, "failure")];
-    return [h("div", {}, reason), h("small", { class: "id" }, facts.filter(Boolean).join(" · "))];
+    const facts = [id, event_id, behind && ["behind ", head(behind)], failures > 0 && count(failures, "failure")];
+    const line = facts.filter(Boolean).map((fact, index) => [index > 0 && " · ", fact]);
+    return [h("div", {}, reason), h("small", { class: "id" }, line)];
   };
   const payload = (/** @type {Row} */ { id }) =>
     button("Show", () => tools.show(`/v1/inbox/waiting/${id}/payload`), {
@@ -90,6 +97,7 @@ function events(rows, tools) {
   const columns = [
     ticks(rows, (/** @type {Row} */ row) => row.id, tools.redraw),
     { name: "Type and handler", kind: "name", value: kind },
+    { name: "About", kind: "of", value: about },
     { name: "Reason", value: reason },
     { name: "Payload", kind: "short", value: payload },
     { name: "Age", kind: "when", value: age },

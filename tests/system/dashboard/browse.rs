@@ -199,15 +199,10 @@ fn search_takes_a_number_for_an_aggregate_before_an_event() {
         VALUES ('a', 'orders', 4711, 'orders.created', '{}'), ('b', 'order', 4711, 'order.paid', '{}'),
             ('4711', 'user', 1, 'user.joined', '{}'), ('4712', 'user', 1, 'user.left', '{}')",
     );
-    let search = |text: &str| {
-        browser.run(&format!(
-            "const field = document.querySelector('[name=about]'); field.value = '{text}'; field.form.requestSubmit()"
-        ));
-    };
     fixture.open_view("events");
     browser.await_text("user/1");
-    search("4711");
+    super::search(browser, "4711");
     await_texts(browser, ".of .id", &["order/4711", "orders/4711"]);
-    search("4712");
+    super::search(browser, "4712");
     await_texts(browser, "dl.whole a.id", &["user/1"]);
 }

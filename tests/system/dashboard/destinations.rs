@@ -12,7 +12,7 @@ use crate::support::webhooks::{Site, TIMEOUT, add_tls_webhook};
 use crate::support::{World, await_eq, await_status, create_tenants, eventually, run};
 
 /// Starts the daemon, and opens its dashboard with a key.
-fn open(node: &mut Node) -> (Browser, String) {
+pub(super) fn open(node: &mut Node) -> (Browser, String) {
     node.set("http.listen", "127.0.0.1:0").start().expect("start");
     let browser = Browser::start(node.dir());
     browser.open(run(node, "dashboard").trim());
