@@ -107,7 +107,9 @@ impl Opening {
         let result = self.serve(&store, config, commands).await;
         let result = result.map_err(|error| store.root_cause(error));
         let may_checkpoint = !result.as_ref().is_err_and(StoreError::is_fatal);
-        let holds_connection = self.has_captures && result.is_ok() && !self.shutdown.started.is_cancelled();
+        // After a backlog, the file has been open for long, and another inspection adds little to that.
+        let is_worth_holding = self.has_captures || self.state.has_backlog;
+        let holds_connection = is_worth_holding && result.is_ok() && !self.shutdown.started.is_cancelled();
         let handover = self.handover.clone();
         let hold = holds_connection.then_some(move |file| handover.put(file));
         store.close_cleanly(claim, maintenance_lock, may_checkpoint, hold).await;

@@ -78,18 +78,55 @@ impl Store {
         if is_overwritten { StoreError::Overwritten { path: self.path().to_owned() } } else { error }
     }
 
+    /// A checkpoint parses the schema, so it runs on the write connection while the store has only that one in use.
     async fn run_checkpoint(&self, job: fn(&Store, &Connection) -> Result<()>) -> Result<()> {
-        let run = move |store: &Store| {
+        let run = move |store: &Store, writer: Option<&Connection>| {
             // A file is closed only with an empty WAL.
             let Some(_in_use) = store.use_if_open() else { return Ok(()) };
-            // A WAL that another file has inherited must not be copied into ours, which would mark it as checkpointed.
-            store.pinned_snapshot().with_connection(|conn| store.ensure_not_replaced().and_then(|()| job(store, conn)))
+            store.pinned_snapshot().with_connection(|conn| {
+                // A WAL that another file has inherited must not be copied into ours, which would mark it as checkpointed.
+                store.ensure_not_replaced()?;
+                job(store, writer.unwrap_or(conn))
+            })
         };
-        self.run_blocking("checkpointing the WAL", run).await
+        let Some(permit) = self.borrow_writer().await else {
+            return self.run_blocking("checkpointing the WAL", move |store| run(store, None)).await;
+        };
+        let store = self.clone();
+        let result = self.0.writer.run_with(permit, move |conn| run(&store, Some(conn))).await;
+        // A connection does not see its own truncation as a change, so the writer has none to excuse.
+        self.writes().take_truncated();
+        result.inspect_err(|error| self.record_if_fatal(error))
     }
 }
 
 fn size_and_time(path: &Path) -> Option<(u64, SystemTime)> {
     let metadata = path.metadata().ok()?;
     Some((metadata.len(), metadata.modified().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::database::pool::StoreOptions;
+
+    #[tokio::test]
+    async fn checkpoint_uses_the_write_connection_only_at_first() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.db");
+        outboxd_setup::init(&path, "test", false).unwrap();
+        for (single_connection_time, uses_writer) in [(Duration::from_secs(600), true), (Duration::ZERO, false)] {
+            let options = StoreOptions { single_connection_time, ..StoreOptions::new(&path) };
+            let store = Store::open(&options).await.unwrap();
+            let write = "CREATE TEMP TABLE marker (a); REPLACE INTO processed_events VALUES (random(), '')";
+            store.with_writer(move |conn| Ok(conn.execute_batch(write)?)).await.unwrap();
+            store.empty_wal().await.unwrap();
+            assert_eq!(store.wal_bytes(), 0);
+            let read_marker = store.run_checkpoint(|_, conn| Ok(conn.execute_batch("SELECT * FROM marker")?)).await;
+            assert_eq!(read_marker.is_ok(), uses_writer);
+            store.close().await;
+        }
+    }
 }
