@@ -7,9 +7,10 @@ use crate::apply::retries::{self, LetterOutcome, Obstacle};
 use crate::commands::waiting::RetryState;
 use crate::handlers::copier::{Copier, Gap};
 use crate::handlers::inboxes::Inboxes;
+use crate::rules::fingerprint::Fingerprint;
 use crate::store::messages::{self, MessageDetails, OVERTAKEN, StoredMessage};
 use crate::store::replay::{self, Replay};
-use crate::store::{durables, given_up};
+use crate::store::{durables, given_up, waiting};
 use crate::types::Disposition;
 use outboxd_event::inbound::identity::identify;
 use outboxd_event::{Millis, text};
@@ -106,7 +107,7 @@ fn explain(obstacle: Obstacle) -> String {
     }
 }
 
-/// Deletes a dead letter and returns the complete row for the audit log.
+/// Deletes a dead letter and the copies of its event that wait behind it. Returns the complete row for the audit log.
 ///
 /// # Errors
 /// Returns [`StoreError::NotFound`] if there is no such row, and [`StoreError::Refused`] if it is not dead.
@@ -119,8 +120,11 @@ pub fn discard(tx: &Transaction<'_>, copier: &dyn Copier, id: i64) -> Result<Mes
         )));
     }
     given_up::record_dead_letter(tx, id)?;
-    messages::delete(tx, id)?;
     let source = details.row.source.as_deref();
+    if let (Some(row), Some(event_id)) = (waiting::find_by_dead_letter(tx, id)?, &details.row.event_id) {
+        waiting::remove_copies(tx, row, Fingerprint::new(source.unwrap_or_default(), event_id))?;
+    }
+    messages::delete(tx, id)?;
     copier.record_gap(tx, Gap::Discarded { source, aggregate_type: details.row.aggregate_type.as_deref() })?;
     Ok(details)
 }

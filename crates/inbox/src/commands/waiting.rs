@@ -52,6 +52,7 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: WaitingId, now: Millis
     let left = |detail| Ok((RetryState::Left, detail));
     let row = browse::show(tx, inboxes, id, now)?.row;
     if let Some(head) = row.behind {
+        let head = if head.starts_with('w') { head } else { format!("dead letter {head}") };
         return left(format!("it is behind {head} in its aggregate; retry or discard {head} first"));
     }
     let Some(inbox) = inboxes.by_stored_name(&row.inbox) else {
@@ -76,7 +77,7 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: WaitingId, now: Millis
     }
 }
 
-/// Deletes a waiting event and returns it for the audit log.
+/// Deletes a waiting event and its later copies. Returns it for the audit log.
 ///
 /// # Errors
 /// Returns `NotFound` if no such event is waiting.
@@ -88,10 +89,14 @@ pub fn discard(
     now: Millis,
 ) -> Result<WaitingDetails> {
     let details = browse::show(tx, inboxes, id, now)?;
-    waiting::remove(tx, id.0)?;
     let source = details.row.source.as_deref();
-    if let (Some(inbox), Some(event_id)) = (inboxes.by_stored_name(&details.row.inbox), &details.row.event_id) {
-        given_up::record(tx, &inbox.settings.durable, Fingerprint::new(source.unwrap_or_default(), event_id))?;
+    let event = details.row.event_id.as_ref().map(|event_id| Fingerprint::new(source.unwrap_or_default(), event_id));
+    if let Some(event) = event {
+        waiting::remove_copies(tx, id.0, event)?;
+    }
+    waiting::remove(tx, id.0)?;
+    if let (Some(inbox), Some(event)) = (inboxes.by_stored_name(&details.row.inbox), event) {
+        given_up::record(tx, &inbox.settings.durable, event)?;
     }
     copier.record_gap(tx, Gap::Discarded { source, aggregate_type: details.row.aggregate_type.as_deref() })?;
     Ok(details)

@@ -121,3 +121,25 @@ fn operator_retries_nothing_while_a_handler_is_unreachable() {
     assert!(refusal.contains("two handlers") && detail.contains("two handlers"), "{refusal}, {detail}");
     assert_eq!((state, fixture.text(APPLIED)), (RetryState::Left, String::new()));
 }
+
+#[test]
+fn discard_takes_the_copies_that_the_sender_has_sent_meanwhile() {
+    for is_dead_letter in [true, false] {
+        let settings = inbox_settings(&[("*", sql(FAIL))]);
+        let retry = HandlerRetryPolicy::new(if is_dead_letter { 1 } else { 9 });
+        let mut fixture = Fixture::new(InboxSettings { on_failed: on_failed(true), retry, ..settings });
+        fixture.apply(vec![event(1, "a", 1), event(2, "a", 2), event(3, "a", 1), event(4, "a", 2), event(5, "a", 3)]);
+        fixture.set_handler("*", RECORD);
+        let inbox = Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier);
+        let tx = fixture.conn.transaction().unwrap();
+        if is_dead_letter {
+            dead_letters::discard(&tx, &TableCopier, 1).unwrap();
+        } else {
+            let first = commands::browse::WaitingId(1);
+            commands::waiting::discard(&tx, &Inboxes(vec![Arc::new(inbox)]), &TableCopier, first, NOW).unwrap();
+        }
+        tx.commit().unwrap();
+        fixture.after(MAX_RETRY_DELAY);
+        assert_eq!((fixture.text(APPLIED), fixture.int(WAITING)), ("e-a-2 e-a-3".into(), 0), "{is_dead_letter}");
+    }
+}
