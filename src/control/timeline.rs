@@ -41,10 +41,11 @@ pub(crate) fn timeline(
         entries.push((at.unwrap_or(Millis::MIN), entry));
     };
     let line = &event.line;
+    let failed = if event.webhooks.is_empty() { "failed permanently" } else { "failed permanently at the stream" };
     add(time::parse(&line.created_at), "committed".into(), COMMITTED.into());
     for attempt in attempts {
         let (what, detail) = match attempt.then {
-            NextStep::Failed => ("failed permanently", attempt.reason.clone()),
+            NextStep::Failed => (failed, attempt.reason.clone()),
             NextStep::Retry { at, counted } => {
                 let what = if counted { "attempt failed" } else { "attempt deferred" };
                 (what, format!("{}; retry scheduled for {}", attempt.reason, time::rfc3339(at)))
@@ -60,7 +61,7 @@ pub(crate) fn timeline(
         add(time::parse(since), format!("started failing ({attempts} so far)"), last.into());
     } else if line.status == EventStatus::Failed && !has_logged_failure {
         // The row does not store when the event failed.
-        add(None, "failed permanently".into(), line.last_error.clone().unwrap_or_default());
+        add(None, failed.into(), line.last_error.clone().unwrap_or_default());
     }
     for change in &event.operated {
         add(time::parse(&change.at), format!("{} by {}", change.verb, change.actor), change.detail.clone());

@@ -370,6 +370,6 @@ fn event_not_found(conn: &rusqlite::Connection, event: EventRef<'_>) -> StoreErr
         EventRef::Seq(seq) => format!("the sequence number {seq}"),
     };
     StoreError::NotFound(format!(
-        "there is no event with {key}; retention, a discard or an erasure may have removed it"
+        "there is no event with {key}; it is mistyped, or retention, a discard or an erasure has removed it"
     ))
 }

@@ -264,6 +264,9 @@ impl Report for RowsReport {
             out.table(&Listing::of(["id", "state", "detail"], rows));
             out.note(self.totals());
         }
+        if self.len() > MAX_PRINTED_ROWS {
+            out.note(format!("the table has only the first {MAX_PRINTED_ROWS} rows; --json prints all"));
+        }
         out.notes(&self.closing);
     }
 

@@ -3,6 +3,7 @@
 import { facets, isExpanded, stateCounts } from "./counts.js";
 import { button, bytes, count, fact, fill, h, number, time, when, withTimes } from "./dom.js";
 import { actions, empty, heading, listing, ticked, ticks } from "./lists.js";
+import { say } from "./notices.js";
 import { deliveries, destinationChoice, destinations, explainOutcome, listAddress, statusBadge, withRetries } from "./webhooks.js";
 
 const RETRY_NOW = {
@@ -177,6 +178,7 @@ function filter(options, { ask, go }) {
     const wanted = new URLSearchParams(scope);
     const text = about.value.trim();
     if (type.value.trim()) wanted.set("type", type.value.trim());
+    say("");
     const found = text ? await optionsFor(text, ask) : {};
     for (const [name, value] of Object.entries(found)) wanted.set(name, value);
     about.value = found.aggregate ?? found.aggregate_id ?? "";

@@ -2,7 +2,7 @@
 // The overview's History section: the choice of a time range, and the charts that fit what this daemon does.
 
 import { chart } from "./chart.js";
-import { button, h, instant, number, span, time } from "./dom.js";
+import { button, h, instant, number, span, time, when } from "./dom.js";
 import { inUse } from "./inbox.js";
 
 /**
@@ -203,6 +203,7 @@ export function historySection(status, history, range, choose) {
     "section",
     { class: "history", "aria-labelledby": "past" },
     h("div", { class: "head" }, h("h2", { id: "past" }, "History"), h("div", { class: "choice" }, choices)),
+    samples.length > 0 && h("p", { class: "note" }, `The latest sample is from ${when(to)}.`),
     groups.map(section),
     legend.some(Boolean) && h("ul", { class: "legend" }, legend),
   );

@@ -1,6 +1,6 @@
 // The first view: is all well, and if not, what is it and what helps.
 
-import { button, bytes, count, fact, fill, h, number, span, time } from "./dom.js";
+import { button, bytes, count, fact, fill, h, number, span, time, when } from "./dom.js";
 import { retryAll } from "./events.js";
 import { historySection, roles } from "./history.js";
 import { inUse, lagText, progressHeadline, runningReplays } from "./inbox.js";
@@ -28,6 +28,7 @@ export function findings({ troubles, inbox, tenants }) {
     advice,
     ...HELP[about],
     ...(!tenants && RETRYING.includes(kind) && { link: listAddress(webhook, "retrying"), label: "Show", retry: { webhook } }),
+    ...(!tenants && kind === "webhook_events_failed" && { link: listAddress(webhook, "failed"), label: "Show" }),
     ...(about === "inbox" && inbox.waiting > 0 && { link: "#/waiting", label: "Show" }),
     ...(tenants && about === "tenants" && { link: "#/tenants", label: "Show" }),
     // Only the command line resumes all tenants.
@@ -101,7 +102,7 @@ export function overview(root, { status, span: covered, history, log, worst }, t
             !isTenant && figure(
               "Latency",
               delivered ? span(delivered.latency_p50_seconds) : "–",
-              delivered ? `p95 ${span(delivered.latency_p95_seconds)}` : `commit to ${hasBroker ? "ack" : "response"}`,
+              delivered ? `p95 ${span(delivered.latency_p95_seconds)}, at ${when(delivered.at)}` : `commit to ${hasBroker ? "ack" : "response"}`,
             ),
             retrying > 0 &&
               figure("Retrying", number(retrying), `${count(blockedByRetries, "aggregate")} blocked`, "warn", retryingAddress),
@@ -122,7 +123,7 @@ export function overview(root, { status, span: covered, history, log, worst }, t
             figure("Waiting", number(waiting), "received, not yet applied", false, "#/waiting"),
           !does.publishes && figure("Duplicates", number(duplicates), "received again, skipped"),
           ((hasBroker && !isTenant && !status.tenants) || dead > 0) &&
-            figure("Dead letters", number(dead), `${number(processed)} applied`, dead > 0 && "warn", "#/inbox"),
+            figure("Dead letters", number(dead), `${count(processed, "event")} applied in all`, dead > 0 && "warn", "#/inbox"),
         ),
     ],
     status.tenants && ["tenants", [status.tenants, worst], () => preview(status.tenants, worst ?? status.tenants.worst)],

@@ -444,6 +444,7 @@ async function order(wanted) {
   if (running.has(text)) return;
   running.add(text);
   const rows = [];
+  const late = setTimeout(() => rows.length > 0 || say("Waiting for the daemon. The action has been sent."), PATIENCE);
   try {
     if (wanted.ids) await change(wanted, rows);
     else say(describePause(wanted, await request("/v1/operate", wanted)));
@@ -453,6 +454,7 @@ async function order(wanted) {
     if (rows.length > 0) say(`${describeRows(rows)} The rest has no result: ${rest}`, true);
     else if (error.status !== 401) say(rest, true);
   }
+  clearTimeout(late);
   await Promise.all([readStatus(), again(), event()]).finally(() => running.delete(text));
 }
 
@@ -547,7 +549,7 @@ function confirm({ name, verb, why, noun, ids, isAll, webhook }) {
   const many = count(ids.length, noun);
   const kept = webhook
     ? "Discarded events are not sent to this webhook. Other destinations are not affected."
-    : "Discarded items are never published or applied. Their payloads are kept in the audit log.";
+    : "Discarded items are not sent or applied from now on. Their payloads are kept in the audit log.";
   const reason = { name: "reason", required: true, maxlength: 500, autofocus: true, autocomplete: "off" };
   const canOverride = verb === "events_discard" && !webhook && known.status?.webhooks.length > 0;
   const override = h(
@@ -602,6 +604,7 @@ function lock(hasEnded) {
   lists.forget();
   failing.clear();
   warnOutdated("");
+  say("");
   for (const box of document.querySelectorAll("dialog")) box.close();
   for (const place of ["node", "views", "main", "footer"].map((id) => document.getElementById(id))) {
     place.replaceChildren();

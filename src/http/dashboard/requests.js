@@ -101,7 +101,7 @@ function events(request, webhook, wanted) {
         h("b", {}, details.event_type),
         h("small", { class: "id" }, event),
       ),
-      h("small", { class: "id" }, `${details.aggregate_type}/${details.aggregate_id}`),
+      h("small", {}, h("span", { class: "id" }, `${details.aggregate_type}/${details.aggregate_id}`)),
     );
   });
   return [

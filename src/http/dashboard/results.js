@@ -28,7 +28,10 @@ export function describeRows(rows) {
   const sentences = Object.entries(WORDS).flatMap(([state, words]) => {
     const found = rows.filter((row) => row.state === state);
     if (found.length === 0) return [];
-    return [`${number(found.length)} ${words}${isUnchanged({ state }) ? `: ${found[0].detail}` : "."}`];
+    if (!isUnchanged({ state })) return [`${number(found.length)} ${words}.`];
+    const [{ detail }] = found;
+    const lead = found.every((row) => row.detail === detail) ? ":" : ", for different reasons. The first:";
+    return [`${number(found.length)} ${words}${lead} ${detail}`];
   });
   return sentences.join(" ");
 }

@@ -119,7 +119,8 @@ export function show(root, { totals, rows, options }, tools) {
       (row) => row.id,
       (row) => Number(row.id.slice(1)) * (verb === "waiting_discard" ? -1 : 1),
     );
-  const lead = "Inbound events that cannot be applied yet. They are kept in the database and retried automatically.";
+  const lead =
+    "Inbound events that cannot be applied yet. Each is retried automatically, unless a dead letter holds it.";
   const scope = () => [
     h("h2", {}, `${number(totals.events)} ${filter ? "in this group" : "waiting"}, oldest first`),
     filter && h("a", { href: "#/waiting" }, "Show all groups"),

@@ -24,6 +24,8 @@ fn list_counts_and_timeline_of_an_order_show_a_failure_at_a_webhook() {
     world.application(&node).commit(&events).expect("commit");
     await_webhook(&node, "crm", "two failed events", |webhook| webhook["failed"] == 2);
 
+    browser.click("Show");
+    browser.await_text("Failed events at webhook crm");
     browser.open(&format!("{address}#/events?aggregate=asset/tank"));
     await_texts(&browser, "td .badge", &["published", "pending at crm", "published", "failed at crm"]);
     browser.await_text("behind evt-1 (failed)");
@@ -88,6 +90,8 @@ fn discarded_event_and_the_end_of_a_pause_are_described_as_they_are() {
     browser.click("Events");
     search(browser, "evt-large");
     await_uncovered(browser, "#said", "the event \"evt-large\" was discarded by");
+    search(browser, "tank");
+    await_texts(browser, "#said", &[""]);
     browser.click("Audit");
     browser.await_text("until ");
     let hours = browser.run(PAUSE_HOURS);
