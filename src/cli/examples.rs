@@ -181,7 +181,7 @@ Exits with 0 only if every event arrived exactly once, in order and unmodified.
   outboxd bench drain latency                    Takes about a minute
   outboxd bench drain --server always            Use a server that syncs every message
   outboxd bench link                             Imitate slow links, for about three minutes
-  outboxd bench operations --aggregates 100      Measure replays, refills and searches of large aggregates
+  outboxd bench operations --aggregates 100      Measure replays, refills and searches
   outboxd bench inbox --events 100000 --json
 
 ## explain
