@@ -79,7 +79,7 @@ pub struct TypeCount {
     pub count: usize,
 }
 
-/// Counts the events that match `filter`, spending at most `time_limit` on each state.
+/// Counts the events that match `filter`, spending at most `time_limit` on each state, and on the webhooks together.
 pub fn counts(conn: &Connection, filter: &EventFilter, time_limit: Duration) -> Result<EventCounts> {
     // In one snapshot, an event that changes its state is counted once.
     let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("count the events")?;
@@ -114,7 +114,7 @@ pub fn counts(conn: &Connection, filter: &EventFilter, time_limit: Duration) -> 
 
 fn failed_at_webhooks(conn: &Connection, filter: &EventFilter, time_limit: Duration) -> Result<Vec<WebhookCount>> {
     let webhooks = if filter.webhook.is_none() { store::list(conn)? } else { Vec::new() };
-    let time_limit = time_limit.div_f64(webhooks.len().max(1) as f64);
+    let time_limit = time_limit / webhooks.len().max(1) as u32;
     let mut counts = Vec::new();
     for StoredWebhook { name, .. } in webhooks {
         let status = Some(StatusFilter::Failed);
