@@ -137,6 +137,6 @@ mod tests {
             Connection::open(&database).and_then(|db| db.execute_batch("CREATE TABLE assets (asset_id TEXT)"));
         created.expect("a database without an outbox");
         let message = poll(&database, 0, 1).expect_err("there is nothing to poll").to_string();
-        assert!(message.contains("no such table: outbox_events"), "{message}");
+        assert!(message.contains("no such table: outboxd_touched"), "{message}");
     }
 }
