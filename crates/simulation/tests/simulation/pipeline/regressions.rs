@@ -529,9 +529,9 @@ fn second_row_of_an_applied_event_keeps_its_turn() {
 }
 
 #[test]
-fn second_row_of_an_event_whose_ack_was_lost_is_excused_after_a_rename() {
+fn second_row_of_an_event_whose_ack_was_lost_is_discarded_with_the_first() {
     let settings = Settings { on_failed: OnFailedPolicy::Hold, ..DEFAULTS };
-    run_with_exceptions(settings, &[(Exception::UnrecordedAck, Invariant::PassedOver)], |simulator| {
+    run(settings, |simulator| {
         simulator.write_events(&[1], Failing);
         simulator.server.acks_to_lose = 1;
         simulator.write_event(1, Failing);
