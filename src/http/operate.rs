@@ -1,7 +1,7 @@
 //! `POST /v1/operate`, which runs operator commands for the dashboard.
 //!
-//! A request runs in one transaction together with its audit row. The exception is retrying dead letters, where each
-//! one gets its own transaction, retrying waiting events, and removing a webhook.
+//! A request runs in one transaction together with its audit row. Retrying inbound messages and removing a webhook
+//! can take several.
 
 use axum::Extension;
 use axum::body::Body;

@@ -191,22 +191,22 @@ fn retry_of_all_dead_letters_continues_after_one_that_fails_at_commit() {
 
 #[test]
 fn dead_letters_share_transactions_and_keep_their_order() {
-    const LETTERS: usize = 60;
+    const DEAD_LETTERS: usize = 60;
     let world = World::new();
     let mut node = hub(&world, &[("thing.*", "INSERT INTO log SELECT :event_id FROM log_is_open WHERE json(state)")]);
     execute(&node, &format!("{LOG}; CREATE TABLE log_is_open AS SELECT 'no' AS state"));
     node.set("inbox.max_deliver", 1).set("inbox.on_failed", "skip").start().expect("start");
-    let ids = Vec::from_iter((1..=LETTERS).map(|n| format!("a{n}")));
+    let ids = Vec::from_iter((1..=DEAD_LETTERS).map(|n| format!("a{n}")));
     publish(&world, &Vec::from_iter(ids.iter().map(|id| ("thing.made", id.as_str()))));
-    await_status(&node, "dead letters", s(60), |status| status["inbox"]["dead"] == LETTERS);
+    await_status(&node, "dead letters", s(60), |status| status["inbox"]["dead"] == DEAD_LETTERS);
     execute(&node, "UPDATE log_is_open SET state = 1");
 
-    let newest_first = Vec::from_iter((1..=LETTERS).rev().map(|id| id.to_string())).join(" ");
+    let newest_first = Vec::from_iter((1..=DEAD_LETTERS).rev().map(|id| id.to_string())).join(" ");
     try_run(&node, &format!("inbox retry {newest_first}")).ok().expect("retry");
     assert_eq!(query_string(&node, LOGGED), Vec::from_iter(ids.into_iter().rev()).join(" "));
-    // The letters of one transaction have the same time, and there is a pause between two transactions.
+    // The dead letters of one transaction have the same time, and there is a pause between two transactions.
     let transactions = query_string(&node, "SELECT count(DISTINCT done_at) || '' FROM inbox_events");
-    assert!(transactions.parse::<usize>().expect("a number") < LETTERS, "{transactions}");
+    assert!(transactions.parse::<usize>().expect("a number") < DEAD_LETTERS, "{transactions}");
 }
 
 #[test]

@@ -17,7 +17,7 @@ use outboxd_relay::webhook::settings::matches_event_type;
 use outboxd_setup::direct;
 use outboxd_store::suggestion::spelling::did_you_mean;
 
-/// The number of events among which a misspelled type is sought.
+/// The number of events that are searched for the correct spelling of a type.
 const RECENT_EVENTS: u32 = 10_000;
 
 /// An event to change.

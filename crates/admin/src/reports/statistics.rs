@@ -216,7 +216,7 @@ pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
 #[derive(Debug, Default)]
 pub struct CountsCache {
     due: DueSearch,
-    letters: DeadLetterCounts,
+    dead_letters: DeadLetterCounts,
 }
 
 impl CountsCache {
@@ -233,7 +233,7 @@ impl CountsCache {
 
 fn read_counts(tx: &Connection, now: Millis, cache: &mut CountsCache) -> Result<Counts> {
     const STORED: &str = "SELECT count(*) FROM inbox_events WHERE state = 'stored'";
-    let letters = cache.letters.by_durable(tx, now).step(COUNT)?;
+    let letters = cache.dead_letters.by_durable(tx, now).step(COUNT)?;
     let mut durables = durables(tx, letters).step(COUNT)?;
     let replays = replay::list(tx)?;
     for durable in &mut durables {

@@ -287,7 +287,7 @@ fn results_are_recorded_in_one_transaction() {
 }
 
 impl Harness {
-    /// Makes these published rows pending again, and tells the publisher as the leader would.
+    /// Makes these published rows pending again, and notifies the publisher as the leader would.
     fn replay(&mut self, first: i64, last: i64) {
         const SQL: &str = "UPDATE outbox_events SET status = 'pending' WHERE seq BETWEEN ?1 AND ?2";
         self.conn.execute(SQL, [first, last]).unwrap();

@@ -27,15 +27,15 @@ pub(super) fn metrics_dead_letters(workload: &Workload<'_>) -> Result<Cost, LabE
 }
 
 pub(super) fn retry_all(workload: &Workload<'_>) -> Result<Cost, LabError> {
-    let letters = workload.events.div_ceil(DEAD_LETTER_SHARE);
-    let site = Workload { events: letters, ..*workload }.published()?;
+    let dead_letters = workload.events.div_ceil(DEAD_LETTER_SHARE);
+    let site = Workload { events: dead_letters, ..*workload }.published()?;
     let mut node = receiver(workload.ctx, &site)?;
-    consume(&mut node, DEAD, letters)?;
+    consume(&mut node, DEAD, dead_letters)?;
     execute(&node, REPAIR)?;
     node.start()?;
     let mut meter = Meter::beside_daemon(&mut node)?;
     meter.run(&node, "inbox retry --all")?;
-    expect_rows(&node, SEEN, letters)?;
+    expect_rows(&node, SEEN, dead_letters)?;
     expect_rows(&node, DEAD, 0)?;
     meter.finish(&mut node)
 }

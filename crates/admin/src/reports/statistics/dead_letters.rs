@@ -9,17 +9,17 @@ use outboxd_event::Millis;
 use outboxd_inbox::store::messages;
 use outboxd_store::sqlite::statements::CachedStatements;
 
-/// Fewer letters are read every time.
-const MANY_LETTERS: u64 = 1_000;
+/// Fewer dead letters are read every time.
+const MANY_DEAD_LETTERS: u64 = 1_000;
 
-/// How long the letters may be counted under the old name of a renamed durable.
+/// How long the dead letters may be counted under the old name of a renamed durable.
 const MAX_AGE: Millis = 60_000;
 
-/// The latest counts. They need every letter's row, while an index shows whether the letters are still the same.
+/// The latest counts. Counting reads each row, while an index shows whether the rows are still the same.
 #[derive(Debug, Default)]
 pub(super) struct DeadLetterCounts {
-    /// The number of letters and the sum of their IDs.
-    letters: (u64, u64),
+    /// The number of dead letters and the sum of their IDs.
+    dead_letters: (u64, u64),
     read_at: Millis,
     counts: HashMap<String, InboxCounts>,
 }
@@ -31,11 +31,11 @@ impl DeadLetterCounts {
         now: Millis,
     ) -> rusqlite::Result<&HashMap<String, InboxCounts>> {
         const SQL: &str = "SELECT count(*), coalesce(sum(id), 0) FROM inbox_events WHERE state = 'dead'";
-        let letters = conn.fetch_one(SQL, [], |row| Ok((unsigned(row, 0)?, unsigned(row, 1)?)))?;
+        let dead_letters = conn.fetch_one(SQL, [], |row| Ok((unsigned(row, 0)?, unsigned(row, 1)?)))?;
         let is_recent = (0..MAX_AGE).contains(&(now - self.read_at));
-        let is_current = letters.0 >= MANY_LETTERS && letters == self.letters && is_recent;
+        let is_current = dead_letters.0 >= MANY_DEAD_LETTERS && dead_letters == self.dead_letters && is_recent;
         if !is_current {
-            *self = Self { letters, read_at: now, counts: read(conn)? };
+            *self = Self { dead_letters, read_at: now, counts: read(conn)? };
         }
         Ok(&self.counts)
     }
@@ -43,9 +43,9 @@ impl DeadLetterCounts {
 
 /// The CTE is materialized so that SQLite does not sort the payloads.
 fn read(conn: &Connection) -> rusqlite::Result<HashMap<String, InboxCounts>> {
-    const SQL: &str = "WITH letters AS MATERIALIZED (
+    const SQL: &str = "WITH dead_letters AS MATERIALIZED (
             SELECT durable, headers_json IS ?1 AS is_emptied FROM inbox_events WHERE state = 'dead')
-        SELECT durable, count(*), sum(is_emptied) FROM letters GROUP BY durable";
+        SELECT durable, count(*), sum(is_emptied) FROM dead_letters GROUP BY durable";
     let read = |row: &Row<'_>| {
         Ok((row.get(0)?, InboxCounts { dead: unsigned(row, 1)?, emptied: unsigned(row, 2)?, ..InboxCounts::default() }))
     };
