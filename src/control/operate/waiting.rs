@@ -10,6 +10,7 @@ use outboxd_event::Millis;
 use outboxd_inbox::commands::browse::WaitingId;
 use outboxd_inbox::commands::waiting;
 use outboxd_inbox::handlers::inboxes::Inboxes;
+use outboxd_inbox::store::waiting::copies::LaterRows;
 use outboxd_store::sqlite::error::{Result, StoreError, chain};
 
 /// Leaves an event that does not exist, so that the others proceed.
@@ -44,8 +45,9 @@ pub(super) fn discard(
     reason: &str,
     now: Millis,
 ) -> Result<Vec<RowOutcome>> {
-    let discard_one = |id: WaitingId| {
-        let message = waiting::discard(tx, inboxes, &TableCopier, id, now)?;
+    let mut later_rows = LaterRows::default();
+    let mut discard_one = |id: WaitingId| {
+        let message = waiting::discard(tx, inboxes, &TableCopier, &mut later_rows, id, now)?;
         audit_discard(tx, actor, RowOutcome::new(id, RowState::Discarded, reason), &message)
     };
     ids.iter().map(|id| or_left(*id, discard_one(*id))).collect()

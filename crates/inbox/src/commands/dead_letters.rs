@@ -10,6 +10,7 @@ use crate::handlers::inboxes::Inboxes;
 use crate::rules::fingerprint::Fingerprint;
 use crate::store::messages::{self, MessageDetails, OVERTAKEN, StoredMessage};
 use crate::store::replay::{self, Replay};
+use crate::store::waiting::copies::LaterRows;
 use crate::store::{durables, given_up, waiting};
 use crate::types::Disposition;
 use outboxd_event::inbound::identity::identify;
@@ -122,7 +123,7 @@ pub fn discard(tx: &Transaction<'_>, copier: &dyn Copier, id: i64) -> Result<Mes
     given_up::record_dead_letter(tx, id)?;
     let source = details.row.source.as_deref();
     if let (Some(row), Some(event_id)) = (waiting::find_by_dead_letter(tx, id)?, &details.row.event_id) {
-        waiting::remove_copies(tx, row, Fingerprint::new(source.unwrap_or_default(), event_id))?;
+        LaterRows::default().remove_copies(tx, row, Fingerprint::new(source.unwrap_or_default(), event_id))?;
     }
     messages::delete(tx, id)?;
     copier.record_gap(tx, Gap::Discarded { source, aggregate_type: details.row.aggregate_type.as_deref() })?;

@@ -9,6 +9,7 @@ use crate::commands::browse::{self, WaitingDetails, WaitingId};
 use crate::handlers::copier::{Copier, Gap};
 use crate::handlers::inboxes::Inboxes;
 use crate::rules::fingerprint::Fingerprint;
+use crate::store::waiting::copies::LaterRows;
 use crate::store::{given_up, waiting};
 use crate::types::{Disposition, Wait};
 use outboxd_event::Millis;
@@ -85,6 +86,7 @@ pub fn discard(
     tx: &Transaction<'_>,
     inboxes: &Inboxes,
     copier: &dyn Copier,
+    later_rows: &mut LaterRows,
     id: WaitingId,
     now: Millis,
 ) -> Result<WaitingDetails> {
@@ -92,7 +94,7 @@ pub fn discard(
     let source = details.row.source.as_deref();
     let event = details.row.event_id.as_ref().map(|event_id| Fingerprint::new(source.unwrap_or_default(), event_id));
     if let Some(event) = event {
-        waiting::remove_copies(tx, id.0, event)?;
+        later_rows.remove_copies(tx, id.0, event)?;
     }
     waiting::remove(tx, id.0)?;
     if let (Some(inbox), Some(event)) = (inboxes.by_stored_name(&details.row.inbox), event) {

@@ -11,6 +11,7 @@
 //! waits. No header name contains a colon and every release ignores a member that is an object, so files of earlier
 //! releases need no new columns.
 
+pub mod copies;
 pub(crate) mod earlier;
 pub(crate) mod index;
 pub mod state;
@@ -19,7 +20,6 @@ pub mod unreached;
 
 use rusqlite::{Connection, Transaction, params};
 
-use crate::rules::fingerprint::Fingerprint;
 use crate::store::columns;
 use crate::types::{MAX_RETRY_DELAY, Wait};
 use outboxd_event::Millis;
@@ -224,23 +224,6 @@ pub fn remove(tx: &Transaction<'_>, id: i64) -> Result<Option<RemovedRow>> {
         tx.execute_cached(NEXT, [inbox, aggregate]).step(STEP)?;
     }
     Ok(Some(RemovedRow { id, bytes: bytes.unsigned_abs() }))
-}
-
-/// Removes the later rows of an aggregate that have the same `event` as row `id`, because the sender has sent it again.
-/// Such a copy of a discarded event would run after the event's successors.
-pub(crate) fn remove_copies(tx: &Transaction<'_>, id: i64, event: Fingerprint) -> Result<()> {
-    const SQL: &str = "SELECT later.stream_seq, later.subject, later.headers_json, later.payload, later.id
-        FROM outboxd_inbox_waiting AS own CROSS JOIN outboxd_inbox_waiting AS later INDEXED BY outboxd_inbox_lane
-        WHERE own.id = ?1 AND later.inbox = own.inbox AND later.lane = own.lane AND later.id > own.id
-            AND later.subject = own.subject AND later.letter IS NULL";
-    let read = |row: &rusqlite::Row<'_>| {
-        let is_copy = Fingerprint::of_message(&columns::read_message(row)?) == Some(event);
-        is_copy.then(|| row.get(4)).transpose()
-    };
-    for copy in tx.fetch_all(SQL, [id], read).step("find the copies of a discarded event")?.into_iter().flatten() {
-        remove(tx, copy)?;
-    }
-    Ok(())
 }
 
 /// Unblocks the aggregate of a dead letter that an operator has retried or discarded.

@@ -169,7 +169,9 @@ fn retry_and_discard_cost_the_same_however_many_dead_letters_hold() {
             for id in 1..=10 {
                 rig.operate(|tx, inboxes, now| dead_letters::retry(tx, inboxes, id, now));
                 let behind = WaitingId(2 * letters as i64 - id);
-                rig.operate(|tx, inboxes, now| commands::waiting::discard(tx, inboxes, &TableCopier, behind, now));
+                rig.operate(|tx, inboxes, now| {
+                    commands::waiting::discard(tx, inboxes, &TableCopier, &mut Default::default(), behind, now)
+                });
             }
         });
         rig.pass(2 * RECHECK_INTERVAL);

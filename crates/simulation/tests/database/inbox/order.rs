@@ -128,7 +128,9 @@ fn discard_takes_the_copies_that_the_sender_has_sent_meanwhile() {
         let settings = inbox_settings(&[("*", sql(FAIL))]);
         let retry = HandlerRetryPolicy::new(if is_dead_letter { 1 } else { 9 });
         let mut fixture = Fixture::new(InboxSettings { on_failed: on_failed(true), retry, ..settings });
-        fixture.apply(vec![event(1, "a", 1), event(2, "a", 2), event(3, "a", 1), event(4, "a", 2), event(5, "a", 3)]);
+        let moved = InboundMessage { subject: "other.prefix".into(), ..event(6, "a", 1) };
+        let copies = [event(3, "a", 1), event(4, "a", 2)];
+        fixture.apply([&[event(1, "a", 1), event(2, "a", 2)][..], &copies, &[event(5, "a", 3), moved]].concat());
         fixture.set_handler("*", RECORD);
         let inbox = Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier);
         let tx = fixture.conn.transaction().unwrap();
@@ -136,10 +138,34 @@ fn discard_takes_the_copies_that_the_sender_has_sent_meanwhile() {
             dead_letters::discard(&tx, &TableCopier, 1).unwrap();
         } else {
             let first = commands::browse::WaitingId(1);
-            commands::waiting::discard(&tx, &Inboxes(vec![Arc::new(inbox)]), &TableCopier, first, NOW).unwrap();
+            commands::waiting::discard(
+                &tx,
+                &Inboxes(vec![Arc::new(inbox)]),
+                &TableCopier,
+                &mut Default::default(),
+                first,
+                NOW,
+            )
+            .unwrap();
         }
         tx.commit().unwrap();
         fixture.after(MAX_RETRY_DELAY);
         assert_eq!((fixture.text(APPLIED), fixture.int(WAITING)), ("e-a-2 e-a-3".into(), 0), "{is_dead_letter}");
     }
+}
+
+#[test]
+fn discard_of_several_events_keeps_the_original_of_a_discarded_copy() {
+    let mut fixture = Fixture::new(inbox_settings(&[("*", sql(FAIL))]));
+    fixture.apply((1..).zip([1, 2, 3, 1, 2, 3, 4]).map(|(seq, version)| event(seq, "a", version)).collect());
+    fixture.set_handler("*", RECORD);
+    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
+    let tx = fixture.conn.transaction().unwrap();
+    let mut later_rows = Default::default();
+    for id in [6, 2, 1].map(commands::browse::WaitingId) {
+        commands::waiting::discard(&tx, &inboxes, &TableCopier, &mut later_rows, id, NOW).unwrap();
+    }
+    tx.commit().unwrap();
+    fixture.after(MAX_RETRY_DELAY);
+    assert_eq!((fixture.text(APPLIED), fixture.int(WAITING)), ("e-a-3 e-a-4".into(), 0));
 }

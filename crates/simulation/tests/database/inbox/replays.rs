@@ -221,7 +221,8 @@ fn dead_letters_are_applied_but_discarded_events_are_not() {
     fixture.apply(stream[5..].to_vec());
     let inboxes = fixture.inboxes();
     let tx = fixture.conn.transaction().unwrap();
-    let waiting = commands::waiting::discard(&tx, &inboxes, &TableCopier, WaitingId(1), NOW).unwrap();
+    let waiting =
+        commands::waiting::discard(&tx, &inboxes, &TableCopier, &mut Default::default(), WaitingId(1), NOW).unwrap();
     audit::write(&tx, "root", "inbox discard", "w1", &serde_json::json!({"message": waiting}).to_string()).unwrap();
     tx.commit().unwrap();
     // The records of the discards expire, and the durable is renamed.

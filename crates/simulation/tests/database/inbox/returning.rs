@@ -725,7 +725,9 @@ fn discarded_waiting_event_is_recognized() {
     site.configure(inbox_settings(&[("*", sql(RECORD))]));
     site.publish("A");
     site.consume();
-    site.operate(|tx, inboxes| commands::waiting::discard(tx, inboxes, &TableCopier, WaitingId(1), NOW));
+    site.operate(|tx, inboxes| {
+        commands::waiting::discard(tx, inboxes, &TableCopier, &mut Default::default(), WaitingId(1), NOW)
+    });
     site.repair_table();
     site.refill("A");
     assert_eq!(site.consume(), "");

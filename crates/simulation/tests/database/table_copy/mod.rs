@@ -253,7 +253,14 @@ impl Receiver {
                 .unwrap();
         for id in self.site.texts("SELECT id || '' FROM outboxd_inbox_waiting") {
             self.site.write(|tx| {
-                commands::waiting::discard(tx, &inboxes, &TableCopier, WaitingId(id.parse().unwrap()), self.now)
+                commands::waiting::discard(
+                    tx,
+                    &inboxes,
+                    &TableCopier,
+                    &mut Default::default(),
+                    WaitingId(id.parse().unwrap()),
+                    self.now,
+                )
             });
         }
     }

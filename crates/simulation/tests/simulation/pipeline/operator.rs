@@ -134,7 +134,10 @@ impl Simulator {
         let Some(row) = rows.iter().filter(is_unique).min_by_key(|_| rng.next()) else { return };
         let now = self.system_time();
         let discard = |tx: &Transaction<'_>| {
-            audit_discard(tx, &json!(waiting::discard(tx, &inboxes, &TableCopier, row.id, now)?))
+            audit_discard(
+                tx,
+                &json!(waiting::discard(tx, &inboxes, &TableCopier, &mut Default::default(), row.id, now)?),
+            )
         };
         self.inbox.write(discard).expect("the event is discarded");
         let event_id = row.event_id.as_deref().expect("a waiting event has an id");
