@@ -24,7 +24,7 @@ const BATCH: usize = 256;
 const GROWN_BATCH: usize = 2_048;
 
 /// The target rate, as a fraction of the raw rate.
-const TARGET_RATIO: f64 = 0.70;
+const TARGET_RATIO: f64 = 0.85;
 
 pub(super) struct ApplyResult {
     /// Events per second from the first commit to the last.
@@ -71,7 +71,7 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     ctx.row("raw async-nats, median", &format_rate(raw_rate), &note);
     let grown_rate = median(&grown_rates);
     ctx.row("the same, requests of 2,048", &format_rate(grown_rate), "");
-    ctx.target_row("outboxd / raw", &percent(ratio), "at least 70 %", ratio >= TARGET_RATIO);
+    ctx.target_row("outboxd / raw", &percent(ratio), "at least 85 %", ratio >= TARGET_RATIO);
     let (table_rate, copy) = table_copy::compare(ctx)?;
     Ok(json!({
         "events": events,

@@ -50,7 +50,7 @@ const SLOW: Workload = Workload {
     target: 0.9,
 };
 const INSTANT: Workload =
-    Workload { description: "at once", delay: Duration::ZERO, concurrency: 16, divisor: 1, target: 0.65 };
+    Workload { description: "at once", delay: Duration::ZERO, concurrency: 16, divisor: 1, target: 0.8 };
 
 /// The time between commits in the latency measurement.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
