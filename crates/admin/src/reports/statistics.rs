@@ -233,8 +233,8 @@ impl CountsCache {
 
 fn read_counts(tx: &Connection, now: Millis, cache: &mut CountsCache) -> Result<Counts> {
     const STORED: &str = "SELECT count(*) FROM inbox_events WHERE state = 'stored'";
-    let letters = cache.dead_letters.by_durable(tx, now).step(COUNT)?;
-    let mut durables = durables(tx, letters).step(COUNT)?;
+    let dead_letters = cache.dead_letters.by_durable(tx, now).step(COUNT)?;
+    let mut durables = durables(tx, dead_letters).step(COUNT)?;
     let replays = replay::list(tx)?;
     for durable in &mut durables {
         durable.inbox.skipped = skipped::read(tx, &durable.durable)?;
@@ -261,8 +261,8 @@ fn read_counts(tx: &Connection, now: Millis, cache: &mut CountsCache) -> Result<
             stale: sum(|inbox| inbox.stale),
             missed: sum(|inbox| inbox.missed),
             // A durable consumer without a recorded position can have dead letters too.
-            dead: letters.values().map(|letters| letters.dead).sum(),
-            emptied: letters.values().map(|letters| letters.emptied).sum(),
+            dead: dead_letters.values().map(|counts| counts.dead).sum(),
+            emptied: dead_letters.values().map(|counts| counts.emptied).sum(),
             skipped: SkippedCounts {
                 own: sum(|inbox| inbox.skipped.own),
                 unmatched: sum(|inbox| inbox.skipped.unmatched),
@@ -297,7 +297,7 @@ fn unsigned(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
     row.get::<_, i64>(column).map(i64::unsigned_abs)
 }
 
-fn durables(conn: &Connection, letters: &HashMap<String, InboxCounts>) -> rusqlite::Result<Vec<DurableCounts>> {
+fn durables(conn: &Connection, dead_letters: &HashMap<String, InboxCounts>) -> rusqlite::Result<Vec<DurableCounts>> {
     const SQL: &str = "SELECT durable, stream, settled_seq, processed, duplicates, stale, missed
         FROM outboxd_inbox_position ORDER BY durable";
     let read = |row: &Row<'_>| {
@@ -310,7 +310,7 @@ fn durables(conn: &Connection, letters: &HashMap<String, InboxCounts>) -> rusqli
                 duplicates: unsigned(row, 4)?,
                 stale: unsigned(row, 5)?,
                 missed: unsigned(row, 6)?,
-                ..letters.get(&durable).copied().unwrap_or_default()
+                ..dead_letters.get(&durable).copied().unwrap_or_default()
             },
             durable,
             replay: None,
