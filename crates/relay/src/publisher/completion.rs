@@ -277,8 +277,6 @@ impl PublisherStateMachine {
                         self.park_unanswered(&key, rows, &reason, cx);
                     }
                 }
-                // The aggregates may have been parked before, for another reason.
-                self.reported_parked = None;
                 return cx.emit(TelemetryEvent::LookupFailed { reason });
             }
         };

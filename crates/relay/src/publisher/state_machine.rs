@@ -187,8 +187,8 @@ pub struct PublisherStateMachine {
     pub(super) rate_limiter: RateLimiter,
     /// The system clock minus the monotonic clock. A decrease means that the system clock jumped backwards.
     clock_offset: Millis,
-    /// The number of parked aggregates last reported, or `None` if their reasons have changed since.
-    pub(super) reported_parked: Option<usize>,
+    /// The number of parked aggregates last reported.
+    reported_parked: usize,
 }
 
 /// The lifecycle of a publisher, in order.
@@ -277,7 +277,7 @@ impl PublisherStateMachine {
             results: ResultBuffer::new(epoch),
             rate_limiter: RateLimiter::default(),
             clock_offset: Millis::MIN,
-            reported_parked: Some(0),
+            reported_parked: 0,
             settings,
         }
     }
@@ -570,7 +570,9 @@ impl PublisherStateMachine {
     fn report_parked(&mut self, cx: &mut StepContext<'_>) {
         // During a stall the broker is at fault, not the subjects of these aggregates.
         let count = if self.health.is_stalled() { 0 } else { self.queues.parked() };
-        if self.reported_parked.replace(count) != Some(count) {
+        let has_new_reason = self.queues.take_new_park_reason();
+        if count != self.reported_parked || has_new_reason {
+            self.reported_parked = count;
             let sample = self.queues.parked_list(count.min(MAX_PARKED_LISTED));
             cx.emit(TelemetryEvent::ParkedChanged { count, sample });
         }

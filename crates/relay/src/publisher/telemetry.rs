@@ -46,7 +46,7 @@ pub enum TelemetryEvent {
     AcksResumed,
     /// The batch tuner switched to another mode.
     PublishModeChanged { mode: PublishMode },
-    /// The number of parked aggregates changed. `sample` lists up to 100 of them, with the start time and reason.
+    /// The parked aggregates or their reasons changed. `sample` lists up to 100 of them, with the start time and reason.
     ParkedChanged { count: usize, sample: Vec<(AggregateKey, Millis, String)> },
     /// A lookup of in-doubt events failed because the stream could not be read.
     LookupFailed { reason: String },

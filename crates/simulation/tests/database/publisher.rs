@@ -18,6 +18,7 @@ use outboxd_relay::publisher::jobs::NextWrite;
 use outboxd_relay::publisher::next_action::RetryPolicy;
 use outboxd_relay::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_relay::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
+use outboxd_relay::publisher::telemetry::TelemetryEvent;
 use outboxd_store::outbox::generation::OutboxGeneration;
 use outboxd_store::outbox::lease::{self, Epoch};
 use outboxd_store::outbox::rows;
@@ -54,6 +55,8 @@ struct Harness {
     unhandled: Vec<PublisherEffect>,
     /// The hint of each write of results so far.
     next_writes: Vec<NextWrite>,
+    /// The reason of each parked aggregate, as last reported.
+    park_reasons: Vec<String>,
     /// All effects so far, as text.
     trace: String,
     _dir: tempfile::TempDir,
@@ -152,6 +155,7 @@ impl Harness {
             in_flight: Vec::new(),
             unhandled: Vec::new(),
             next_writes: Vec::new(),
+            park_reasons: Vec::new(),
             trace: String::new(),
             _dir: dir,
         }
@@ -225,6 +229,10 @@ impl Harness {
                         self.last_ack = self.last_ack.min(at);
                         continue;
                     }
+                    PublisherEffect::Telemetry(TelemetryEvent::ParkedChanged { sample, .. }) => {
+                        self.park_reasons = sample.into_iter().map(|(_, _, reason)| reason).collect();
+                        continue;
+                    }
                     PublisherEffect::WakeAt(_) | PublisherEffect::Telemetry(_) | PublisherEffect::CheckStream => {
                         continue;
                     }
@@ -274,6 +282,13 @@ fn no_ack(_: u64) -> PublishResult {
 
 fn rejected(_: u64) -> PublishResult {
     PublishResult::Rejected { class: ErrorClass::Subject, code: 503, detail: "no responders".into() }
+}
+
+/// The reply to a lookup of one event that the stream lacks.
+fn missing(groups: Vec<(RequestId, usize)>) -> PublisherInput {
+    let results = vec![LookupResult::Missing];
+    let response = LookupResponse { stream: "EVENTS".into(), stream_created: "then".into(), results };
+    PublisherInput::LookupCompleted(groups, Ok(response))
 }
 
 #[test]
@@ -566,6 +581,38 @@ fn stalled_publisher_probes_despite_constant_inserts() {
     assert!(lookups > 0, "no probe was started: {:?}", harness.unhandled);
 }
 
+/// A new leader of a replicated stream can refuse an ID until the duplicate window ends.
+#[test]
+fn event_whose_id_is_in_process_waits_with_that_reason_and_is_then_published() {
+    const IN_PROCESS: &str = "duplicate message id is in process (JetStream 10158)";
+    let mut harness = Harness::new(2);
+    harness.feed(PublisherInput::Wake);
+    harness.now += 1;
+    harness.complete_all(|seq| if seq == 1 { stored(seq) } else { no_ack(seq) });
+    assert_eq!(harness.park_reasons, ["no ack"]);
+
+    for _ in 0..5 {
+        harness.retry_missing_event();
+        harness.complete_all(|_| PublishResult::Unknown { detail: IN_PROCESS.into() });
+        assert_eq!(harness.park_reasons, [IN_PROCESS]);
+    }
+    harness.retry_missing_event();
+    harness.complete_all(|_| stored(2));
+    assert_eq!(harness.count("outbox_events WHERE status = 'published' AND attempt_count = 1"), 2);
+    assert!(harness.park_reasons.is_empty());
+}
+
+impl Harness {
+    /// Ends the backoff of the only parked event, and lets its lookup find nothing.
+    fn retry_missing_event(&mut self) {
+        self.now += 60_000;
+        self.feed(PublisherInput::Tick);
+        let groups = self.take_lookup().expect("a lookup");
+        self.feed(missing(groups));
+        assert_eq!(self.in_flight.len(), 1);
+    }
+}
+
 #[test]
 fn requests_for_an_old_connection_are_resent_immediately() {
     let mut harness = Harness::new(2);
@@ -595,16 +642,6 @@ fn missing_event_is_looked_up_again_after_a_reconnect() {
     let mut harness = Harness::new(1);
     harness.feed(PublisherInput::Wake);
     harness.complete_all(no_ack);
-    let found = |groups| {
-        PublisherInput::LookupCompleted(
-            groups,
-            Ok(LookupResponse {
-                stream: "EVENTS".into(),
-                stream_created: "then".into(),
-                results: vec![LookupResult::Missing],
-            }),
-        )
-    };
     let mut groups = None;
     while groups.is_none() {
         harness.now += 250;
@@ -612,10 +649,10 @@ fn missing_event_is_looked_up_again_after_a_reconnect() {
         groups = harness.take_lookup();
     }
     harness.link = up(2);
-    harness.feed(found(groups.unwrap()));
+    harness.feed(missing(groups.unwrap()));
     assert!(harness.in_flight.is_empty(), "the lookup ran on the previous connection");
     let groups = harness.take_lookup().expect("a second lookup");
-    harness.feed(found(groups));
+    harness.feed(missing(groups));
     assert_eq!(harness.in_flight.len(), 1);
     harness.complete_all(|_| PublishResult::Rejected { class: ErrorClass::Other, code: 500, detail: "test".into() });
     assert_eq!(harness.count("outboxd_suspects"), 1, "the previous stream may have the event");

@@ -290,6 +290,7 @@ pub struct AggregateQueues {
     parked: BTreeSet<(Millis, AggregateKey)>,
     /// Why each aggregate is parked. An entry remains during retries, until an event of the aggregate is stored.
     park_history: BTreeMap<AggregateKey, ParkHistory>,
+    has_new_park_reason: bool,
     /// Queues whose deferred rows can be read now.
     loadable: BTreeSet<AggregateKey>,
     /// The queue that was last taken from `loadable`.
@@ -471,6 +472,11 @@ impl AggregateQueues {
         self.park_history.iter().take(limit).map(summarize).collect()
     }
 
+    /// Returns whether an aggregate was parked for the first time, or for another reason, since the last call.
+    pub(crate) fn take_new_park_reason(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_park_reason)
+    }
+
     /// Returns when the next retry or scheduled row is due. For parked aggregates, see
     /// [`AggregateQueues::next_unpark`].
     pub(crate) fn next_due(&self) -> Option<Millis> {
@@ -507,6 +513,7 @@ impl AggregateQueues {
         let first = || ParkHistory { since: now, times: 0, reason: String::new() };
         let history = self.park_history.entry(key.clone()).or_insert_with(first);
         history.times = history.times.saturating_add(1);
+        self.has_new_park_reason |= history.reason != reason;
         history.reason = reason;
     }
 
