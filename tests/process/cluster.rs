@@ -27,6 +27,9 @@ fn stream_leader_change_loses_and_reorders_nothing() {
     node.set("nats.urls", urls.clone()).set("stream.replicas", SERVERS as i64);
     node.set("relay.lease", "5s").set("relay.ack_wait", "2s").set("relay.max_attempts", 1);
     node.set("relay.min_failing_for", "100ms").set("log.format", "text");
+    // A server that becomes the leader again can refuse the IDs of its earlier term until the duplicate window ends
+    // (nats-io/nats-server#9074). The window and the backoff that follows must therefore fit in the timeouts below.
+    node.set("stream.duplicate_window", "15s").set("relay.backoff.cap", "2s");
     node.write_config().expect("write config");
     node.init(&[]).expect("db init");
     node.start().expect("start daemon");
