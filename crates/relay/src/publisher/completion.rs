@@ -267,7 +267,7 @@ impl PublisherStateMachine {
         response: Result<LookupResponse, LookupError>,
         cx: &mut StepContext<'_>,
     ) {
-        let response = response.and_then(|response| self.reject_other_stream(response, cx));
+        let response = response.and_then(|response| self.reject_other_stream(response));
         let LookupResponse { stream, results, .. } = match response {
             Ok(response) => response,
             Err(error) => {
@@ -277,6 +277,8 @@ impl PublisherStateMachine {
                         self.park_unanswered(&key, rows, &reason, cx);
                     }
                 }
+                // These events are not sent, so no ack timeout would reveal an outage of the stream.
+                cx.push(PublisherEffect::CheckStream);
                 return cx.emit(TelemetryEvent::LookupFailed { reason });
             }
         };
@@ -296,15 +298,10 @@ impl PublisherStateMachine {
 
     /// A stream that has replaced ours during a lookup has not been checked for lost events. A sequence from that
     /// stream would later be attributed to ours.
-    fn reject_other_stream(
-        &self,
-        response: LookupResponse,
-        cx: &mut StepContext<'_>,
-    ) -> Result<LookupResponse, LookupError> {
+    fn reject_other_stream(&self, response: LookupResponse) -> Result<LookupResponse, LookupError> {
         if response.stream_created == self.stream.created() {
             return Ok(response);
         }
-        cx.push(PublisherEffect::CheckStream);
         Err(LookupError(format!("stream {} was created again", response.stream)))
     }
 

@@ -9,8 +9,8 @@ use outboxd_event::Millis;
 use outboxd_event::backoff::{Backoff, Jitter};
 use outboxd_event::jetstream::subject::SubjectTemplate;
 use outboxd_event::jetstream::types::{
-    ConnectionState, DuplicateStatus, ErrorClass, LookupResponse, LookupResult, PublishCompletion, PublishRequest,
-    PublishResult, RequestId, StreamCapabilities,
+    ConnectionState, DuplicateStatus, ErrorClass, LookupError, LookupResponse, LookupResult, PublishCompletion,
+    PublishRequest, PublishResult, RequestId, StreamCapabilities,
 };
 use outboxd_event::rate_limiter::MaxRate;
 use outboxd_event::wire::body::BodyFormat;
@@ -57,6 +57,7 @@ struct Harness {
     next_writes: Vec<NextWrite>,
     /// The reason of each parked aggregate, as last reported.
     park_reasons: Vec<String>,
+    stream_checks: usize,
     /// All effects so far, as text.
     trace: String,
     _dir: tempfile::TempDir,
@@ -156,6 +157,7 @@ impl Harness {
             unhandled: Vec::new(),
             next_writes: Vec::new(),
             park_reasons: Vec::new(),
+            stream_checks: 0,
             trace: String::new(),
             _dir: dir,
         }
@@ -233,9 +235,11 @@ impl Harness {
                         self.park_reasons = sample.into_iter().map(|(_, _, reason)| reason).collect();
                         continue;
                     }
-                    PublisherEffect::WakeAt(_) | PublisherEffect::Telemetry(_) | PublisherEffect::CheckStream => {
+                    PublisherEffect::CheckStream => {
+                        self.stream_checks += 1;
                         continue;
                     }
+                    PublisherEffect::WakeAt(_) | PublisherEffect::Telemetry(_) => continue,
                     other => {
                         self.unhandled.push(other);
                         continue;
@@ -602,12 +606,32 @@ fn event_whose_id_is_in_process_waits_with_that_reason_and_is_then_published() {
     assert!(harness.park_reasons.is_empty());
 }
 
+/// After a cluster has lost its quorum, in-doubt events get no further than their lookup.
+#[test]
+fn failed_lookup_causes_a_check_of_the_stream() {
+    let mut harness = Harness::new(1);
+    harness.feed(PublisherInput::Wake);
+    harness.complete_all(no_ack);
+    let groups = harness.await_lookup();
+    let earlier_checks = harness.stream_checks;
+    harness.feed(PublisherInput::LookupCompleted(groups, Err(LookupError("no leader".into()))));
+    assert_eq!(harness.stream_checks, earlier_checks + 1);
+}
+
 impl Harness {
-    /// Ends the backoff of the only parked event, and lets its lookup find nothing.
+    /// Advances the clock until a lookup begins, and returns its groups.
+    fn await_lookup(&mut self) -> Vec<(RequestId, usize)> {
+        let tick = |_| {
+            self.now += 250;
+            self.feed(PublisherInput::Tick);
+            self.take_lookup()
+        };
+        (0..1_000).find_map(tick).expect("a lookup")
+    }
+
+    /// Waits for the retry of the only parked event, and lets its lookup find nothing.
     fn retry_missing_event(&mut self) {
-        self.now += 60_000;
-        self.feed(PublisherInput::Tick);
-        let groups = self.take_lookup().expect("a lookup");
+        let groups = self.await_lookup();
         self.feed(missing(groups));
         assert_eq!(self.in_flight.len(), 1);
     }
@@ -642,14 +666,9 @@ fn missing_event_is_looked_up_again_after_a_reconnect() {
     let mut harness = Harness::new(1);
     harness.feed(PublisherInput::Wake);
     harness.complete_all(no_ack);
-    let mut groups = None;
-    while groups.is_none() {
-        harness.now += 250;
-        harness.feed(PublisherInput::Tick);
-        groups = harness.take_lookup();
-    }
+    let groups = harness.await_lookup();
     harness.link = up(2);
-    harness.feed(missing(groups.unwrap()));
+    harness.feed(missing(groups));
     assert!(harness.in_flight.is_empty(), "the lookup ran on the previous connection");
     let groups = harness.take_lookup().expect("a second lookup");
     harness.feed(missing(groups));
